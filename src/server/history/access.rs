@@ -13,7 +13,7 @@ use kontiki_outgoing::external::Calls;
 
 use super::{OBJECTS, Server, fresh_view, split};
 
-const NAMESPACES: &str = "namespaces";
+pub(super) const NAMESPACES: &str = "namespaces";
 
 /// What a user may see who is allowed only in one namespace.
 #[derive(Clone)]

@@ -89,6 +89,8 @@ pub async fn answer(request: HistoryRequest<'_>) -> Result<Response<Body>> {
 fn hidden_resources(reader: &mut Reader, team: Team, mut listing: Listing) -> Result<Value> {
     reader.restrict(&team.namespace, team.hidden).map_err(gone)?;
     let user = std::mem::take(&mut listing.user);
+    // Filtering by name would reveal which hidden objects exist.
+    listing.selector.name.clear();
     listing.limit = MAX_LIMIT;
     listing.from = None;
     let mut created = BTreeSet::new();

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use http::Response;
 use kontiki_api::error::{ApiError, Result};
-use kontiki_history::{Listing, Place, Selector, Version, purged_versions};
+use kontiki_api::time::unix_micros;
+use kontiki_history::{Listing, Place, Position, Reader, Selector, Version, purged_versions};
 use kontiki_limits::Owner;
-use kontiki_storage::Outcome;
+use kontiki_storage::{Outcome, Revision};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::{HistoryRequest, QUORUM_TIMEOUT, gone, key_to_json};
+use super::access::{NAMESPACES, Team};
+use super::{HistoryRequest, QUORUM_TIMEOUT, gone, key_to_json, run_query};
 use crate::paths::pretty;
 use kontiki_resources::respond::Body;
 
@@ -24,6 +26,10 @@ const HINTED_NAMESPACES: usize = 5;
 
 pub async fn answer(request: HistoryRequest<'_>) -> Result<Response<Body>> {
     let key = request.selector.key().ok_or_else(|| ApiError::bad_request("a purge needs a resource and a name"))?;
+    if let Some(team) = &request.team {
+        check_team_purge(&request, team, &key).await?;
+    }
+
     let context = &request.server.context;
     let user = request.user;
     let origin = kontiki_store::origin_of(user, "purge", "");
@@ -53,12 +59,80 @@ pub async fn answer(request: HistoryRequest<'_>) -> Result<Response<Body>> {
     let mut response = key_to_json(&key.as_str().into());
     // Its current value will be archived with its next change.
     response["exists"] = exists.into();
-    if let Some(backup) = &request.server.archive.backup {
-        response["backup"] = backup.repository.files.to_string().into();
+    if let Some(location) = backup_location(&request) {
+        response["backup"] = location.into();
     }
     let report = |(name, versions): &(&String, Option<u64>)| json!({ "name": name, "confirmed": versions.is_some(), "versions": versions });
     response["replicas"] = reports.iter().map(report).collect::<Value>();
     Ok(pretty(&response))
+}
+
+/// Whose versions a team's purge would remove. A purge always removes all versions of a key.
+enum PurgeReach {
+    /// The object hasn't changed since the team's namespace was created.
+    NoOwnVersions,
+    OwnVersions,
+    /// An earlier namespace with the same name had such an object too.
+    EarlierNamespace,
+}
+
+impl PurgeReach {
+    fn of(reader: &Reader, namespace: &str, selector: &Selector) -> Result<PurgeReach> {
+        let Some(namespace) = reader.view.get(&format!("{NAMESPACES}/{namespace}")) else {
+            return Ok(PurgeReach::NoOwnVersions);
+        };
+        let before_creation = namespace.created.saturating_sub(1);
+        let last_change_upto = |revision: Revision| -> Result<Option<Revision>> {
+            let from = Some(Position { revision, listed: 0 });
+            let listing = Listing { status: true, from, ..Listing::of(selector.clone(), 1) };
+            let (entries, _) = reader.page(&listing).map_err(gone)?;
+            Ok(entries.last().map(|entry| entry.change.revision))
+        };
+
+        let has_own_changes = last_change_upto(Revision::MAX)? > Some(before_creation);
+        let history_covers_namespace = reader.at_revision(before_creation).is_ok();
+        if history_covers_namespace && !has_own_changes {
+            Ok(PurgeReach::NoOwnVersions)
+        } else if last_change_upto(before_creation)?.is_some() {
+            Ok(PurgeReach::EarlierNamespace)
+        } else {
+            Ok(PurgeReach::OwnVersions)
+        }
+    }
+}
+
+/// Rejects a purge that would remove versions from before the team's namespace was created.
+async fn check_team_purge(request: &HistoryRequest<'_>, team: &Team, key: &str) -> Result<()> {
+    let server = request.server;
+    let namespace = team.namespace.clone();
+    let selector = request.selector.clone();
+    let reach = run_query(server, &server.archive.team_query_permits, move |history, view, _permit| {
+        PurgeReach::of(&history.read(view, unix_micros()).map_err(gone)?, &namespace, &selector)
+    });
+
+    match reach.await? {
+        PurgeReach::OwnVersions => Ok(()),
+        // This response doesn't reveal whether an earlier namespace had the object.
+        PurgeReach::NoOwnVersions => {
+            let exists = server.context.replica.store().view().get(key).is_some();
+            Err(nothing_to_purge(request, exists).await)
+        }
+        PurgeReach::EarlierNamespace => {
+            let message = "nothing was purged: the object's history begins before its namespace was created. Ask an \
+                           administrator to purge it";
+            Err(ApiError::new(403, "Forbidden", message))
+        }
+    }
+}
+
+/// Describes where the backup keeps purged versions. A team isn't told the path or bucket.
+fn backup_location(request: &HistoryRequest<'_>) -> Option<String> {
+    let backup = request.server.archive.backup.as_ref()?;
+    Some(if request.team.is_some() {
+        "the cluster's backup location".into()
+    } else {
+        backup.repository.files.to_string()
+    })
 }
 
 async fn nothing_to_purge(request: &HistoryRequest<'_>, exists: bool) -> ApiError {
@@ -68,8 +142,8 @@ async fn nothing_to_purge(request: &HistoryRequest<'_>, exists: bool) -> ApiErro
     if exists {
         message += ". Its current value stays readable: change or delete it first";
     }
-    if let Some(backup) = &request.server.archive.backup {
-        message += &format!(". The backup in {} may have older versions", backup.repository.files);
+    if let Some(location) = backup_location(request) {
+        message += &format!(". The backup in {location} may have older versions");
     }
     // The error stands without the hint.
     if request.team.is_none()

@@ -7,6 +7,7 @@
 //! The checks are in `preflight` (members, clients and components), `objects`, `rehearsal` (writes) and `permissions`.
 
 mod findings;
+pub(crate) mod kubeadm;
 mod objects;
 mod permissions;
 mod preflight;

@@ -1,12 +1,10 @@
-//! Reports the cluster's *release* (its Kubernetes minor version) and pending upgrades, in the status, in metrics and to kubeadm.
+//! Reports the cluster's *release* (its Kubernetes minor version) and pending upgrades, in the status and in metrics.
 
 use std::fmt::{self, Write as _};
 
-use kontiki_api::error::{ApiError, Result};
 use kontiki_api::release::minor_of;
 use kontiki_api::time::unix_now;
 use kontiki_base::metrics::family;
-use kontiki_base::request::{RequestInfo, Verb};
 use serde::{Deserialize, Serialize};
 
 use super::statement::Statement;
@@ -66,18 +64,11 @@ impl Report {
         Some(format!("{name} asks for Kubernetes {asked}, but the cluster stays at {}: {why}", self.release))
     }
 
-    /// Makes `kubeadm upgrade` fail if the upgrade is blocked. kubeadm treats running pods as success, so its pod reads get an error,
-    /// after which it restores the old manifests. A rollback only gets warnings, because it takes effect with the last machine.
-    pub(crate) fn tell_kubeadm(&self, request: &RequestInfo, warnings: &mut Vec<String>) -> Result<()> {
-        warnings.extend(self.waiting());
+    /// Explains why an upgrade is blocked. `None` if no member waits for a newer release.
+    pub(super) fn blocked_upgrade(&self) -> Option<String> {
         let requests_upgrade =
             |member: &&Member| member.asks_for.as_deref().and_then(minor_of) > minor_of(&self.release);
-        match self.members.iter().filter(requests_upgrade).find_map(|member| self.describe_wait(member)) {
-            Some(why) if request.resource == "pods" && request.verb == Verb::Get => {
-                Err(ApiError::new(409, "Conflict", why))
-            }
-            _ => Ok(()),
-        }
+        self.members.iter().filter(requests_upgrade).find_map(|member| self.describe_wait(member))
     }
 }
 

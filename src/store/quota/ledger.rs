@@ -14,6 +14,7 @@ use kontiki_base::user::tenant_of;
 use kontiki_storage::{KeptEvent, Key, Origin, Revision, Store, View};
 use serde::{Deserialize, Serialize};
 
+use super::reserve::Writer;
 use super::{bookkeeping, cost, unshared_bytes};
 
 /// The ledger remembers growth of up to 1/N of the budget.
@@ -277,12 +278,14 @@ impl Ledger {
         }
     }
 
-    /// The culprit to name when a write is rejected: its group or its user if they are to blame, or else the overall culprit.
-    pub(super) fn culprit_for(&self, key: &Key, user: &str) -> Option<Culprit> {
+    /// The culprit to name when a write is rejected: its group or its user if they are to blame. Only administrators learn about
+    /// other tenants. Controllers don't, because they copy errors into the events of the object's namespace.
+    pub(super) fn culprit_for(&self, key: &Key, user: &str, writer: Writer) -> Option<Culprit> {
         match self.blame(key, user) {
             Blame { group: true, .. } => self.culprit_in_group(group_of(key)),
-            Blame { user: true, .. } => self.culprit_in_tenant_of(user),
-            _ => self.culprit(),
+            Blame { user: true, .. } if writer != Writer::System => self.culprit_in_tenant_of(user),
+            _ if writer == Writer::Administrator => self.culprit(),
+            _ => None,
         }
     }
 
@@ -332,6 +335,17 @@ mod tests {
 
     fn culprit_text(ledger: &Ledger) -> String {
         ledger.culprit().map(|culprit| culprit.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn rejections_name_other_tenants_only_to_administrators() {
+        let ledger = &mut Ledger { budget: BUDGET, ..Ledger::default() };
+        add(ledger, "pods/payroll/a", "controller", 65.0);
+        let is_named = |key: &str, user, writer| ledger.culprit_for(&key.into(), user, writer).is_some();
+        assert!(is_named("pods/payroll/b", "alice", Writer::Ordinary));
+        assert!(is_named("pods/shop/b", "admin", Writer::Administrator));
+        assert!(!is_named("pods/shop/b", "alice", Writer::Ordinary));
+        assert!(!is_named("pods/shop/b", "controller", Writer::System));
     }
 
     #[test]

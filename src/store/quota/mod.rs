@@ -315,7 +315,7 @@ impl Quota {
         {
             return Err(exhausted::refusal(&exhaustion));
         }
-        let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(rejected.key(), name) };
+        let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(rejected.key(), name, writer) };
         Err(insufficient_storage(report.to_string()))
     }
 

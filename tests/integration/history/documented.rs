@@ -112,6 +112,7 @@ fn team_sees_only_what_it_may_read_in_its_namespace() {
     // An earlier namespace of the same name.
     let earlier = shop(&admin);
     let earlier_revision = last(&admin)["revision"].clone();
+    admin.create(&format!("{SHOP}/configmaps"), "former", json!({}));
     delete_namespace(cluster, "shop", &["configmaps", "secrets"]);
     shop(&admin);
     admin.create("/api/v1/namespaces/default/configmaps", "settings", json!({}));
@@ -135,6 +136,10 @@ fn team_sees_only_what_it_may_read_in_its_namespace() {
         );
     }
     assert!(changes(&team, "namespace=shop&name=password").is_empty());
+    for name in ["", "password", "unused"] {
+        let page = team.get(&format!("/kontiki/history?namespace=shop&name={name}&hidden=true")).json();
+        assert_eq!(page["hidden"]["changed"], json!(["secrets"]), "{name}");
+    }
     for (path, code) in [
         ("history".to_owned(), 403),
         ("history?namespace=default".into(), 403),
@@ -165,4 +170,27 @@ fn team_sees_only_what_it_may_read_in_its_namespace() {
     admin.delete(&format!("{SHOP}/configmaps/settings")).ok();
     kontiki(cluster, "undo configmap/settings -n shop --yes --kubeconfig bob");
     assert_eq!(admin.get(&format!("{SHOP}/configmaps/settings")).json()["metadata"]["uid"], uid);
+
+    assert_team_purges_only_its_own_versions(&admin, &team);
+}
+
+fn assert_team_purges_only_its_own_versions(admin: &Client, team: &Client) {
+    const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop/roles/history";
+    let mut role = admin.get(ROLE).json();
+    role["rules"][0]["verbs"] = json!(["get", "delete"]);
+    admin.put(ROLE, &role).ok();
+    admin.create(&format!("{SHOP}/configmaps"), "own", json!({}));
+    admin.delete(&format!("{SHOP}/configmaps/own")).ok();
+
+    for (query, code) in [
+        ("resource=configmaps&namespace=shop&name=former", 404),
+        ("resource=configmaps&namespace=shop&name=unused", 404),
+        ("resource=configmaps&namespace=shop&name=settings", 403),
+        ("resource=namespaces&name=shop", 403),
+        ("resource=configmaps&namespace=shop&name=own", 200),
+    ] {
+        assert_eq!(team.delete(&format!("/kontiki/history?{query}")).code, code, "{query}");
+        let is_purged = changes(admin, &format!("{query}&objects=true")).iter().any(|change| change["purged"] == true);
+        assert_eq!(is_purged, code == 200, "{query}");
+    }
 }

@@ -101,7 +101,9 @@ fn culprit_is_refused_and_named_while_the_cluster_goes_on() {
         fill(&credentials(&replica, &format!("user {namespace} --group writers")), &namespace);
     }
     assert!((115..118).contains(&percent(&admin)));
-    assert_eq!(config_map(&alice, "shop", 1).code, 507);
+    let bystander = config_map(&alice, "shop", 1);
+    assert_eq!(bystander.code, 507);
+    assert!(!bystander.refusal().contains("in the namespace"), "{bystander}");
     alice.post(leases, &lease).json();
     admin.create(&path("ci", "resourcequotas"), "stop", json!({"spec": {"hard": {"configmaps": "10"}}}));
     scheduler.create(&path("ci", "pods/waiting/binding"), "waiting", json!({"target": {"kind": "Node", "name": "w1"}}));

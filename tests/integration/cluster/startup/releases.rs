@@ -281,6 +281,26 @@ fn member_that_missed_the_upgrade_has_not_confirmed_the_rollback() {
     assert_has(&n1.admin("upgrade --rollback --force"), &["n2 serves 1.34", "n3 doesn't answer. It switches"]);
 }
 
+fn assert_only_administrators_see_reasons(machine: &Machine, reason: &str) {
+    for (user, bindings, sees_reason) in [
+        ("kubernetes-admin", "clusterrolebindings", true),
+        ("developer", "namespaces/kube-system/rolebindings", false),
+        ("system:anonymous", "namespaces/kube-system/rolebindings", false),
+    ] {
+        let role = json!({"kind": "ClusterRole", "name": "cluster-admin"});
+        let binding = json!({"roleRef": role, "subjects": [{"kind": "User", "name": user}]});
+        machine.client().create(&format!("/apis/rbac.authorization.k8s.io/v1/{bindings}"), user, binding);
+
+        let kubeadm =
+            machine.client().with_header("impersonate-user", user).with_header("user-agent", "kubeadm/v1.35.0");
+        let response = kubeadm.get(&format!("/api/v1/{POD}"));
+        assert_eq!(response.code, 409, "{user}");
+        assert_eq!(response.text().contains(reason), sees_reason, "{user}");
+        let warnings = kubeadm.get("/api/v1/namespaces/kube-system/pods").warnings();
+        assert_eq!(warnings.contains(reason), sees_reason, "{user}");
+    }
+}
+
 #[test]
 fn new_image_moves_the_cluster_when_nothing_would_break() {
     let dir = tempfile::tempdir().unwrap();
@@ -298,6 +318,7 @@ fn new_image_moves_the_cluster_when_nothing_would_break() {
     assert_has(&read_as(&n1, "kubeadm/v1.35.0", "nodes").unwrap(), &["stays at 1.34: the kubelets"]);
     assert_has(&read_as(&n1, "kubeadm/v1.35.0", POD).unwrap_err(), &["stays at 1.34: the kubelets"]);
     assert_has(&read_as(&n1, "kubectl/v1.35.0", POD).unwrap_err(), &["not found"]);
+    assert_only_administrators_see_reasons(&n1, "the kubelets");
     n1.request("DELETE", "/api/v1/nodes/old", &Value::Null).unwrap();
     wait_until("the upgrade", || n1.get("/version").is_ok_and(|version| version.contains("v1.35.")));
 }
