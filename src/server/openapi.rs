@@ -34,6 +34,7 @@ pub async fn answer(
     query: &Query,
     headers: &HeaderMap,
 ) -> Result<Option<Response<Body>>> {
+    let converted = server.aggregator.converted_openapi(path);
     let Some(path) = path.strip_prefix("/openapi/").filter(|path| matches!(path.get(..2), Some("v2" | "v3"))) else {
         return Ok(None);
     };
@@ -64,7 +65,8 @@ pub async fn answer(
         }
         let Some(path) = path.strip_prefix("v3/") else { return Ok(None) };
         check_memory(&server, None)?;
-        Ok(openapi.stream_v3(&registry, path).map(|stream| {
+        let stream = converted.map(|converted| converted.stream()).or_else(|| openapi.stream_v3(&registry, path));
+        Ok(stream.map(|stream| {
             let current = stream.hash.clone();
             versioned(document(stream, JSON, &headers), path, &hash, &current)
         }))

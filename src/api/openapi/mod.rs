@@ -9,6 +9,7 @@
 //! A document has two *sections*, its paths and its schemas. A *member* is one entry of a section.
 
 mod components;
+mod converted;
 mod parameters;
 mod paths;
 mod proto;
@@ -35,6 +36,8 @@ use crate::features::{Gate, Gates};
 use crate::release::Release;
 use crate::schema::{self, builtin};
 use components::{Components, Kinds, reference};
+#[doc(hidden)]
+pub use converted::ConvertedDocument;
 use descriptions::Descriptions;
 pub use kontiki_descriptions as descriptions;
 pub use kontiki_values::openapi::Form;

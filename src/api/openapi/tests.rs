@@ -316,3 +316,19 @@ fn version_2_has_each_name_once_and_a_hash_for_each_content() {
     ]);
     assert_eq!(hashes.len(), 4);
 }
+
+#[test]
+fn aggregated_servers_keep_their_own_definitions_of_one_name() {
+    let mut merged = v2::Collector::default();
+    for (path, item_type) in [("/a", "string"), ("/b", "integer"), ("/c", "integer")] {
+        let document = json!({
+            "paths": {path: {"get": {"responses": {"200": {"$ref": "#/responses/ok"}}}}},
+            "responses": {"ok": {"schema": {"$ref": "#/definitions/v1.Item"}}},
+            "definitions": {"v1.Item": {"type": item_type}},
+        });
+        merged.merge(v2::Collector::from_aggregated_server(document, path));
+    }
+    assert_eq!(Vec::from_iter(merged.definitions.keys()), ["v1.Item", "v1.Item_v2"]);
+    assert_eq!(merged.definitions["v1.Item_v2"], r#"{"type":"integer"}"#);
+    assert_eq!(["/a", "/b", "/c"].map(|path| merged.paths[path].contains("Item_v2")), [false, true, true]);
+}

@@ -1,5 +1,7 @@
 //! Generates OpenAPI version 2 from the documents of version 3.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -28,13 +30,13 @@ impl Collector {
 
     /// Extracts the paths with a prefix from an aggregated server's document, with the definitions they refer to.
     pub(super) fn from_aggregated_server(mut document: Value, prefix: &str) -> Collector {
-        let shared = take_map(document.get_mut("parameters"));
+        let shared = take_shared(&mut document);
         let mut definitions = take_map(document.get_mut("definitions"));
         let mut part = Collector::default();
         let mut needed = Vec::new();
         for (path, mut item) in take_map(document.get_mut("paths")) {
             if path.starts_with(prefix) {
-                inline_parameters(&mut item, &shared);
+                inline_shared(&mut item, &shared);
                 collect_references(&item, &mut needed);
                 part.paths.insert(path, item.to_string());
             }
@@ -48,8 +50,39 @@ impl Collector {
         part
     }
 
+    /// Gives a suffix such as `_v2` to each definition whose name means something else in `existing`.
+    fn rename_conflicts(&mut self, existing: &Members) {
+        // Every server has its own copy of these. Clients reject a document that defines a kind twice.
+        const BUILTIN_PREFIXES: [&str; 2] = ["io.k8s.api.", "io.k8s.apimachinery."];
+
+        let mut new_names = BTreeMap::new();
+        for (name, text) in &self.definitions {
+            let conflicts = |name: &String| existing.get(name).is_some_and(|other| other != text);
+            if conflicts(name) && !BUILTIN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+                let is_free = |name: &String| !conflicts(name) && !self.definitions.contains_key(name);
+                let new_name = (2..u32::MAX).map(|number| format!("{name}_v{number}")).find(is_free);
+                new_names.extend(new_name.map(|new_name| (name.clone(), new_name)));
+            }
+        }
+        if new_names.is_empty() {
+            return;
+        }
+
+        for text in self.paths.values_mut().chain(self.definitions.values_mut()) {
+            let mut value: Value = serde_json::from_str(text).unwrap_or_default();
+            rename_references(&mut value, &new_names);
+            *text = value.to_string();
+        }
+        for (name, new_name) in new_names {
+            if let Some(text) = self.definitions.remove(&name) {
+                self.definitions.insert(new_name, text);
+            }
+        }
+    }
+
     /// Adds the paths and definitions that don't exist yet.
-    pub(super) fn merge(&mut self, other: Collector) {
+    pub(super) fn merge(&mut self, mut other: Collector) {
+        other.rename_conflicts(&self.definitions);
         for (existing, additional) in [(&mut self.paths, other.paths), (&mut self.definitions, other.definitions)] {
             for (name, text) in additional {
                 existing.entry(name).or_insert(text);
@@ -86,23 +119,33 @@ fn head(release: Release) -> Value {
 }
 
 /// Moves a map out of a document, and leaves null. Returns an empty map for any other value.
-fn take_map(value: Option<&mut Value>) -> Map<String, Value> {
+pub(super) fn take_map(value: Option<&mut Value>) -> Map<String, Value> {
     match value.map(Value::take) {
         Some(Value::Object(map)) => map,
         _ => Map::new(),
     }
 }
 
-/// Replaces references to shared parameters by the parameters.
-fn inline_parameters(value: &mut Value, shared: &Map<String, Value>) {
-    let name = value.get("$ref").and_then(Value::as_str).and_then(|name| name.strip_prefix("#/parameters/"));
-    if let Some(parameter) = name.and_then(|name| shared.get(name)) {
-        *value = parameter.clone();
+/// Moves the shared parameters and responses out of a document. Their keys are the references to them.
+pub(super) fn take_shared(document: &mut Value) -> Map<String, Value> {
+    let mut shared = Map::new();
+    for section in ["parameters", "responses"] {
+        for (name, value) in take_map(document.get_mut(section)) {
+            shared.insert(format!("#/{section}/{name}"), value);
+        }
+    }
+    shared
+}
+
+/// Replaces references to the results of [`take_shared`] by their targets.
+pub(super) fn inline_shared(value: &mut Value, shared: &Map<String, Value>) {
+    if let Some(target) = value.get("$ref").and_then(Value::as_str).and_then(|reference| shared.get(reference)) {
+        *value = target.clone();
         return;
     }
     match value {
-        Value::Object(map) => map.values_mut().for_each(|value| inline_parameters(value, shared)),
-        Value::Array(list) => list.iter_mut().for_each(|value| inline_parameters(value, shared)),
+        Value::Object(map) => map.values_mut().for_each(|value| inline_shared(value, shared)),
+        Value::Array(list) => list.iter_mut().for_each(|value| inline_shared(value, shared)),
         _ => {}
     }
 }
@@ -116,6 +159,19 @@ fn collect_references(value: &Value, names: &mut Vec<String>) {
             map.values().for_each(|value| collect_references(value, names));
         }
         Value::Array(list) => list.iter().for_each(|value| collect_references(value, names)),
+        _ => {}
+    }
+}
+
+fn rename_references(value: &mut Value, new_names: &BTreeMap<String, String>) {
+    if let Some(Value::String(reference)) = value.get_mut("$ref")
+        && let Some(new_name) = reference.strip_prefix("#/definitions/").and_then(|name| new_names.get(name))
+    {
+        *reference = format!("#/definitions/{new_name}");
+    }
+    match value {
+        Value::Object(map) => map.values_mut().for_each(|value| rename_references(value, new_names)),
+        Value::Array(list) => list.iter_mut().for_each(|value| rename_references(value, new_names)),
         _ => {}
     }
 }

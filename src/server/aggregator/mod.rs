@@ -2,10 +2,11 @@
 //!
 //! Every replica keeps an index of these objects (`services`), which determines the server for a path. Requests for other
 //! servers are forwarded on behalf of their user (`proxy`). Every replica also fetches the discovery documents of these
-//! servers (`reports`) and merges them into its own (`catalog`). The leader checks whether the servers are available
-//! (`availability`).
+//! servers (`reports`) and merges them into its own (`catalog`), and does the same with their schemas (`openapi`). The leader
+//! checks whether the servers are available (`availability`).
 
 pub mod availability;
+mod openapi;
 mod proxy;
 mod reports;
 mod schedule;
@@ -49,10 +50,13 @@ struct CachedCatalog {
 impl Aggregator {
     pub fn new(context: Arc<Context>, identity: Pair, stopping: &CancellationToken) -> Aggregator {
         let services = Informer::start(context.replica.store(), stopping);
+        let reports = Arc::<RwLock<Reports>>::default();
+        let shared_reports = reports.clone();
+        context.admission.set_aggregated_discovery(Box::new(move |name| shared_reports.read().discovery(name)));
         Aggregator {
             context,
             services,
-            reports: Arc::default(),
+            reports,
             identity: Arc::new(ArcSwap::from_pointee(identity)),
             catalog: Arc::default(),
         }
@@ -67,9 +71,15 @@ impl Aggregator {
         changed
     }
 
+    /// Applies all APIService changes up to a revision that the store has reached.
+    pub(crate) fn catch_up_to(&self, revision: kontiki_storage::Revision) {
+        self.services.catch_up_to(revision);
+    }
+
     /// Returns the aggregated APIService that serves a path, or `None` if the path is served locally.
     pub fn route(&self, path: &str) -> Option<Arc<ApiService>> {
-        self.services.read().route(path).cloned()
+        let service = self.services.read().route(path).cloned()?;
+        self.converted_openapi(path).is_none().then_some(service)
     }
 
     /// Returns all stored APIServices by name, and the generation of the index.

@@ -1,4 +1,4 @@
-//! Fetches and caches the discovery and OpenAPI documents of aggregated API servers. Each replica does this itself.
+//! Polls and caches the discovery and OpenAPI documents of aggregated API servers. Each replica does this itself.
 //!
 //! A *report* is what we know about one APIService from these documents. [`follow`] keeps the reports current.
 
@@ -7,14 +7,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use http::StatusCode;
-use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH};
+use http::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
 use kontiki_api::discovery::catalog::{Remote, read_aggregated, read_resource_list};
-use kontiki_api::openapi::Part;
-use kontiki_limits::compute;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep_until};
 
+use super::openapi::OpenApiDocuments;
 use super::proxy::BufferedResponse;
 use super::services::{ApiService, TABLE};
 use super::{Aggregator, Schedule};
@@ -29,26 +28,15 @@ const AGGREGATED_DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;
 
 /// The cached documents of one group version.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Report {
+pub(super) struct Report {
     discovery: Remote,
-    /// `None`: the server publishes no OpenAPI v3 document for the group version.
-    openapi_v3_url: Option<String>,
-    /// `None`: the server has no readable OpenAPI v2 document.
-    openapi_v2: Option<OpenApiV2>,
-}
-
-/// The part of a server's OpenAPI v2 document that describes one group version.
-#[derive(Debug, Clone, PartialEq)]
-struct OpenApiV2 {
-    /// The ETag of the whole document.
-    etag: HeaderValue,
-    part: Arc<Part>,
+    pub(super) openapi: OpenApiDocuments,
 }
 
 /// All reports, by APIService name.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    reports: HashMap<String, Report>,
+    pub(super) reports: HashMap<String, Report>,
     /// Increases with every change.
     pub(super) generation: u64,
 }
@@ -69,7 +57,7 @@ impl Reports {
     }
 
     /// Updates or creates a report, and increments the generation if that changed anything.
-    fn update(&mut self, name: &str, update: impl FnOnce(&mut Report)) {
+    pub(super) fn update(&mut self, name: &str, update: impl FnOnce(&mut Report)) {
         let cached = self.reports.get(name);
         let mut report = cached.cloned().unwrap_or_default();
         update(&mut report);
@@ -81,31 +69,8 @@ impl Reports {
 }
 
 impl Aggregator {
-    /// The entries of `/openapi/v3` for the group versions of other servers.
-    pub fn openapi_paths(&self) -> Vec<(String, Value)> {
-        let services = self.services.read();
-        let reports = self.reports.read();
-        let entry = |(name, report): (&String, &Report)| {
-            let path = services.by_name.get(name)?.path();
-            Some((
-                path.trim_start_matches('/').to_owned(),
-                json!({"serverRelativeURL": report.openapi_v3_url.as_ref()?}),
-            ))
-        };
-        reports.reports.iter().filter_map(entry).collect()
-    }
-
-    /// Returns the aggregated servers' parts of the OpenAPI v2 document, sorted by APIService name.
-    pub fn openapi_parts(&self) -> Vec<Arc<Part>> {
-        let reports = self.reports.read();
-        let mut parts: Vec<_> =
-            reports.reports.iter().filter_map(|(name, report)| Some((name, report.openapi_v2.as_ref()?))).collect();
-        parts.sort_by_key(|(name, _)| *name);
-        parts.into_iter().map(|(_, document)| document.part.clone()).collect()
-    }
-
-    /// Fetches a server's documents, and updates its report. Returns whether discovery succeeded.
-    async fn refresh(&self, service: &ApiService) -> bool {
+    /// Fetches a server's discovery document, and updates its report. Returns whether that succeeded.
+    async fn refresh_discovery(&self, service: &ApiService) -> bool {
         let resources = self.discover(service).await;
         if let Err(error) = &resources {
             tracing::debug!(
@@ -117,15 +82,6 @@ impl Aggregator {
         let is_current = resources.is_ok();
         let discovery = Remote { resources: Arc::new(resources.unwrap_or_default()), is_current };
         self.reports.write().update(&service.name, |report| report.discovery = discovery);
-
-        if is_current {
-            let url = self.fetch_openapi_v3_url(service).await;
-            let openapi_v2 = self.fetch_openapi_v2(service).await;
-            self.reports.write().update(&service.name, |report| {
-                report.openapi_v3_url = url;
-                report.openapi_v2 = openapi_v2;
-            });
-        }
         is_current
     }
 
@@ -147,36 +103,6 @@ impl Aggregator {
             code => Err(format!("{path} returned {code}")),
         }
     }
-
-    async fn fetch_openapi_v3_url(&self, service: &ApiService) -> Option<String> {
-        let response = self.read(service, "/openapi/v3", Default::default(), TIMEOUT).await.ok()?;
-        if response.code != StatusCode::OK {
-            return None;
-        }
-        let index = response.json().ok()?;
-        let url = &index["paths"][service.path().trim_start_matches('/')]["serverRelativeURL"];
-        url.as_str().map(str::to_owned)
-    }
-
-    /// Fetches the OpenAPI v2 document, or reuses the cached part if its ETag still matches. `None`: the request failed.
-    async fn fetch_openapi_v2(&self, service: &ApiService) -> Option<OpenApiV2> {
-        let cached = self.reports.read().reports.get(&service.name).and_then(|report| report.openapi_v2.clone());
-        let mut headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
-        headers.extend(cached.iter().map(|cached| (IF_NONE_MATCH, cached.etag.clone())));
-        let response = self.read(service, "/openapi/v2", headers, TIMEOUT).await.ok()?;
-        if response.code == StatusCode::NOT_MODIFIED {
-            return cached;
-        }
-        if response.code != StatusCode::OK {
-            return None;
-        }
-
-        let etag = response.headers.get(ETAG).cloned().unwrap_or(HeaderValue::from_static("\"\""));
-        let group = service.group.clone();
-        let version = service.version.clone();
-        let part = compute::run(move || Some(Part::read(response.json().ok()?, &group, &version))).await?;
-        Some(OpenApiV2 { etag, part: Arc::new(part) })
-    }
 }
 
 /// Whether a response has the format of aggregated discovery.
@@ -189,6 +115,17 @@ fn is_aggregated(response: &BufferedResponse) -> bool {
 
 /// Refreshes each report periodically, and whenever its APIService changes. Never returns.
 pub async fn follow(server: Arc<Server>) {
+    // Separate schedules keep a slow OpenAPI download from delaying discovery.
+    tokio::join!(poll(&server, DocumentKind::Discovery), poll(&server, DocumentKind::OpenApi));
+}
+
+#[derive(Clone, Copy)]
+enum DocumentKind {
+    Discovery,
+    OpenApi,
+}
+
+async fn poll(server: &Arc<Server>, kind: DocumentKind) {
     let news = server.context.replica.store().news(TABLE);
     let mut schedule = Schedule::new(FIRST_RETRY, REFRESH_INTERVAL);
     let mut running: JoinSet<(bool, String)> = JoinSet::new();
@@ -204,7 +141,13 @@ pub async fn follow(server: Arc<Server>) {
         for name in schedule.begin(&input_hashes, Instant::now()) {
             let Some(service) = services.get(&name).cloned() else { continue };
             let server = server.clone();
-            running.spawn(async move { (Schedule::attempt(server.aggregator.refresh(&service)).await, name) });
+            let refresh = async move {
+                match kind {
+                    DocumentKind::Discovery => server.aggregator.refresh_discovery(&service).await,
+                    DocumentKind::OpenApi => server.aggregator.refresh_openapi(&service).await,
+                }
+            };
+            running.spawn(async move { (Schedule::attempt(refresh).await, name) });
         }
 
         let next = schedule.next().unwrap_or_else(|| Instant::now() + REFRESH_INTERVAL);

@@ -1,12 +1,15 @@
 //! Group versions that other API servers serve: another cluster with custom resources, a server with streams, and a
 //! webhook.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use crate::support::https::Server;
-use crate::support::{Cluster, eventually, tls};
+use crate::support::{Cluster, assert_has, eventually, tls, wait_until};
 
 const GROUP: &str = "example.com";
 
@@ -206,4 +209,66 @@ async fn webhook_that_is_an_aggregated_api_is_called_by_the_server_itself() {
     })
     .await
     .unwrap();
+}
+
+/// An API server that publishes only OpenAPI v2.
+#[derive(Default)]
+struct LampServer {
+    is_broken: AtomicBool,
+    failed_downloads: AtomicUsize,
+}
+
+impl LampServer {
+    fn respond(&self, path: &str) -> Option<String> {
+        let kind = json!({"group": GROUP, "version": "v1", "kind": "Lamp"});
+        let document = match path {
+            "/apis/example.com/v1" => json!({
+                "kind": "APIResourceList", "groupVersion": "example.com/v1",
+                "resources": [{"name": "lamps", "kind": "Lamp", "verbs": ["get"]}],
+            }),
+            "/openapi/v2" if self.is_broken.load(SeqCst) => {
+                self.failed_downloads.fetch_add(1, SeqCst);
+                return Some("{".into());
+            }
+            "/openapi/v2" => json!({
+                "paths": {"/apis/example.com/v1/lamps/{name}": {"get": {
+                    "x-kubernetes-group-version-kind": kind,
+                    "responses": {"200": {"schema": {"$ref": "#/definitions/Lamp"}}},
+                }}},
+                "definitions": {
+                    "Lamp": {
+                        "x-kubernetes-group-version-kind": [kind],
+                        "properties": {"spec": {"$ref": "#/definitions/Spec", "description": "The settings."}},
+                    },
+                    "Spec": {"properties": {"power": {"type": "integer", "description": "In watts."}}},
+                },
+            }),
+            _ => return None,
+        };
+        Some(document.to_string())
+    }
+}
+
+#[test]
+fn openapi_v2_is_converted_and_outlasts_failed_downloads() {
+    const SERVICE: &str = "apiservice/v1.example.com";
+    const DOCUMENT: &str = "/openapi/v3/apis/example.com/v1";
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let lamps = Arc::new(LampServer::default());
+    let handler = lamps.clone();
+    let backend = runtime.block_on(Server::start(move |request| handler.respond(request.uri().path())));
+    let cluster = Cluster::start(1, &[]);
+    let admin = cluster.admin();
+    register(&cluster, "v1", backend.port);
+    until(&cluster, &["explain", "lamps.spec.power"], "In watts.");
+    assert_eq!(admin.get(&format!("{DOCUMENT}?hash=outdated")).code, 301);
+
+    lamps.is_broken.store(true, SeqCst);
+    cluster.kubectl(&["patch", SERVICE, "-p", r#"{"spec": {"versionPriority": 1}}"#]);
+    wait_until("the download is retried", || lamps.failed_downloads.load(SeqCst) >= 2);
+    assert_has(&admin.get(DOCUMENT).ok(), &["In watts."]);
+
+    cluster.kubectl(&["delete", SERVICE]);
+    wait_until("the document is removed", || admin.get(DOCUMENT).code == 404);
+    assert!(!admin.get("/openapi/v3").ok().contains(GROUP));
 }
