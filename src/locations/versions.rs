@@ -6,6 +6,7 @@ use std::io::{self, Read};
 /// A version of a path, or a delete marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
+    /// Empty for a marker that stands for a deletion in Google Cloud Storage, which has no markers of its own.
     pub id: String,
     /// By the bucket's clock, in Unix microseconds. `u64::MAX` if unknown, so that the version never counts as old.
     pub created: u64,

@@ -40,7 +40,7 @@ class Server:
         class Handler(BaseHTTPRequestHandler):
             def serve(self) -> None:
                 headers = {name.lower(): value for name, value in self.headers.items()}
-                body = self.rfile.read(int(headers.get("content-length", 0))).decode()
+                body = self.rfile.read(int(headers.get("content-length", 0))).decode("latin-1")
                 request = Request(self.command, self.path, headers, body)
                 server.requests.append(request)
 
@@ -49,9 +49,10 @@ class Server:
                 for name, value in ({"Content-Length": str(len(reply.body))} | reply.headers).items():
                     self.send_header(name, value)
                 self.end_headers()
-                self.wfile.write(reply.body.encode())
+                if self.command != "HEAD":
+                    self.wfile.write(reply.body.encode("latin-1"))
 
-            do_GET = do_POST = do_PUT = serve
+            do_DELETE = do_GET = do_HEAD = do_POST = do_PUT = serve
 
         listener = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         if tls:

@@ -48,7 +48,8 @@ impl Source {
         ensure!(
             !found.is_empty() || !has_hidden_snapshots(),
             "the snapshots in {root} were deleted, but the bucket still has their versions. To get the backup back, remove all \
-             delete markers below that prefix with your S3 client"
+             delete markers below that prefix with your S3 client. On Google Cloud Storage, restore the noncurrent \
+             versions"
         );
         ensure!(
             !found.is_empty(),

@@ -19,6 +19,8 @@ use anyhow::Context;
 use kontiki_storage::create_private_dir;
 
 use self::bucket::Bucket;
+#[doc(hidden)]
+pub use self::bucket::fuzz_listing;
 use self::cipher::Key;
 use self::directory::Directory;
 use crate::files::Files;

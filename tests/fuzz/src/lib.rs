@@ -161,12 +161,27 @@ pub const TARGETS: &[Target] = &[
     target("encryption-configuration", tokens::encryption_configuration, ENCRYPTION),
     target("continue", api::continue_token, &["eyJ2IjoibWV0YS5rOHMuaW8vdjEiLCJydiI6MTIsInN0YXJ0IjoiYSJ9"]),
     target(
+        "request-head",
+        connection::request_heads,
+        &[
+            "\0PUT /?a>1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\nPUT /< HTTP/1.1\nContent-Length: 1\n\na",
+        ],
+    ),
+    target(
         "goaway",
         connection::goaway,
         &[
             "\x01\x77\x31\0\0\x03\0\0\0\0\0\x01two\0\0\x08\x06\x01\0\0\0\0farewell\0\0\x08\x06\x01\0\0\0\0farewell",
             "\0\x7f\0\0\x20\0\0\0\0\0\x01................................\0\0\x08\x06\x01\0\0\0\0farewell\0\0\0\x04\0\0\0\0\0",
             "\0\x09\0\0\x01\0\0\0\0\0\x01.\0\0\x08\x06\x01\0\0\0\0farewelk\0\0\x08\x06\x01\0\0\0\0farewell",
+        ],
+    ),
+    target(
+        "bucket-listing",
+        kontiki_store::backup::fuzz_listing,
+        &[
+            "<ListVersionsResult><DeleteMarker><Key>a</Key><VersionId>2</VersionId><IsLatest>true</IsLatest></DeleteMarker><Version><Key>a</Key><VersionId>1</VersionId></Version></ListVersionsResult>",
+            "<ListBucketResult><Version><Key>a</Key><Generation>1</Generation><DeletedTime>2020-01-01T00:00:00Z</DeletedTime></Version></ListBucketResult>",
         ],
     ),
     target("heartbeat", kontiki_virtual_ip::fuzz, &[]),

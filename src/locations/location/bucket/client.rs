@@ -146,6 +146,8 @@ pub(super) struct Client {
     has_answered: AtomicBool,
     /// The index in `transfer::DIALECTS` of the optional upload headers that the server last accepted.
     pub dialect: AtomicUsize,
+    /// Whether a version listing had the generations of Google Cloud Storage in place of version IDs.
+    pub uses_generations: AtomicBool,
     /// When an object was last found to be unreadable although the bucket worked.
     pub last_fault: Mutex<Option<Instant>>,
 }
@@ -162,6 +164,12 @@ impl Client {
         }
         let settings = Settings::read(&self.bucket, self.endpoint.as_deref())?;
         Ok(self.settings.get_or_init(|| settings))
+    }
+
+    /// The query that addresses a listed version. It is empty for a key's only version, if that has no ID.
+    pub fn version_query<'v>(&self, id: &'v str) -> Vec<(&'static str, &'v str)> {
+        let parameter = if self.uses_generations.load(Relaxed) { "generation" } else { "versionId" };
+        if id.is_empty() { Vec::new() } else { vec![(parameter, id)] }
     }
 
     /// Sends a request once. Returns as soon as the headers of a successful response have arrived.

@@ -116,6 +116,21 @@ impl Failure {
         Failure { status: Some(200), message: "the response is not from an S3 server".into(), ..Failure::default() }
     }
 
+    /// A listing that is malformed or incomplete.
+    pub fn invalid_listing(cause: impl fmt::Display) -> Failure {
+        Failure { message: format!("the bucket listing is unusable: {cause}"), ..Failure::unexpected() }
+    }
+
+    /// A successful response that shows that the server lacks the requested operation.
+    pub fn not_implemented(message: &str) -> Failure {
+        Failure { code: "NotImplemented".into(), message: message.into(), ..Failure::unexpected() }
+    }
+
+    /// Whether the server reported success, but its response wasn't understood.
+    pub fn is_unintelligible(&self) -> bool {
+        self.status == Some(200) && self.code.is_empty()
+    }
+
     pub fn with_note(mut self, note: impl Into<String>) -> Failure {
         self.notes.push(note.into());
         self

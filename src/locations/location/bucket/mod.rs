@@ -2,15 +2,18 @@
 //!
 //! `settings` combines what the `environment` says about the `endpoint`, the `connection` and the `credentials`. `client` sends and
 //! retries requests, `signing` signs them, and `failure` classifies their errors. `listing` and `transfer` implement the S3 operations.
+//! `document` parses their responses, and `object` assembles the versions of each key.
 
 mod client;
 mod connection;
 mod credentials;
+mod document;
 mod endpoint;
 mod environment;
 mod failure;
 mod key;
 mod listing;
+mod object;
 mod settings;
 mod signing;
 mod transfer;
@@ -29,7 +32,8 @@ use self::client::{Client, Request, Session};
 use self::environment::{Environment, parse_endpoint};
 use self::failure::Failure;
 use self::key::Key;
-use self::listing::Object;
+use self::object::Object;
+pub use self::object::fuzz_listing;
 use self::transfer::{Download, IfExists, Upload};
 use super::is_hex_id;
 use crate::files::{Entry, Files};
@@ -165,12 +169,12 @@ impl Objects {
                 let chosen = objects.iter().map(|object| {
                     let first =
                         object.first().filter(|version| !version.is_latest && !is_replaced_on_purpose(&object.key));
-                    (object.key.clone(), first.map(|version| version.version_id.clone()))
+                    (object.key.clone(), first.map(|version| version.id().to_owned()))
                 });
                 self.versions.lock().extend(chosen);
                 Ok(Some(objects))
             }
-            Err(failure) if failure.status.is_some() && !failure.is_transient() => {
+            Err(failure) if failure.status.is_some() && !failure.is_transient() && !failure.is_unintelligible() => {
                 // Fail if ordinary listing is rejected too, because the rejection then isn't about versions.
                 listing::probe(&self.session, prefix).map_err(|failure| self.session.error(prefix, &failure))?;
                 if failure.status == Some(403) {
@@ -208,7 +212,7 @@ impl Files for Objects {
     fn scan(&self, directory: &str, after: &str, visit: &mut dyn FnMut(Entry)) -> io::Result<()> {
         let prefix = self.prefix(directory);
         let offset = if after.is_empty() { String::new() } else { format!("{prefix}{after}") };
-        let mut visit_item = |item: &listing::Item| {
+        let mut visit_item = |item: &document::Item| {
             if let Some(name) = item.key.strip_prefix(&prefix).filter(|name| *name > after && !name.contains('/')) {
                 visit(Entry { name: name.into(), bytes: item.size, received: item.time() });
             }
@@ -249,10 +253,11 @@ impl Files for Objects {
             None => self.delete(&key, &[]),
             // The first version goes last, so that a lock on a later one leaves the file as it is.
             Some(objects) => objects.iter().filter(|object| object.key == key).try_for_each(|object| {
-                object.versions.iter().chain(&object.markers).try_for_each(|version| {
-                    match self.delete(&key, &[("versionId", &version.version_id)]) {
+                let listed_markers = object.markers.iter().filter(|marker| !marker.id().is_empty());
+                object.versions.iter().chain(listed_markers).try_for_each(|version| {
+                    match self.delete(&key, &self.session.client.version_query(version.id())) {
                         // In an unversioned bucket, a plain deletion does the same and needs no permission to delete versions.
-                        Err(_) if ["null", ""].contains(&&*version.version_id) => self.delete(&key, &[]),
+                        Err(_) if version.id() == "null" => self.delete(&key, &[]),
                         deleted => deleted,
                     }
                 })

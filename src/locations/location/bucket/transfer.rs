@@ -9,8 +9,9 @@ use bytes::{Buf, Bytes};
 use reqwest::{Method, Response};
 
 use super::client::{Request, Retry, Session, chunk, header, md5};
+use super::document::Document;
 use super::failure::Failure;
-use super::listing::{self, Document};
+use super::listing;
 
 /// The part size of multipart uploads, which is S3's minimum.
 const PART_BYTES: usize = 5 << 20;
@@ -85,7 +86,7 @@ impl Download {
 
     /// Requests the remaining bytes. `None` if there are none.
     fn request(&mut self) -> Result<Option<OpenResponse>, Failure> {
-        let query: Vec<_> = self.version.iter().map(|version| ("versionId", version.as_str())).collect();
+        let query = self.session.client.version_query(self.version.as_deref().unwrap_or_default());
         let mut request = Request::new(Method::GET, &self.key, &query);
         request.headers.clone_from(&self.session.client.settings()?.customer_key);
         if self.offset > 0 || self.end.is_some() {
