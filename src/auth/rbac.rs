@@ -24,6 +24,8 @@ const BINDINGS: &str = "rolebindings.rbac.authorization.k8s.io";
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Rule {
+    /// Null in a rule without verbs, which the escalation check sees before validation rejects it.
+    #[serde(deserialize_with = "or_default")]
     pub verbs: Vec<String>,
     pub api_groups: Vec<String>,
     pub resources: Vec<String>,
@@ -146,6 +148,12 @@ impl Rbac {
     /// Applies all events that the store has published before the call.
     pub fn catch_up(&self) {
         self.0.catch_up();
+    }
+
+    /// Applies all events up to a revision that the store has reached.
+    #[doc(hidden)]
+    pub fn catch_up_to(&self, revision: kontiki_storage::Revision) {
+        self.0.catch_up_to(revision);
     }
 
     /// Returns the binding that allows the request. The error lists the problems on the way, and is usually empty.

@@ -102,8 +102,25 @@ pub trait Revocable: Send + Sync {
     fn is_revoked(&self, view: &kontiki_storage::View) -> bool;
 }
 
+/// Whether the configuration with which the server has authorized and routed a request is known to be up to date. See
+/// `kontiki_resources::consistency`.
+#[doc(hidden)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    /// The configuration is this replica's own, and may lag. `rules_revision` is the revision of its admission marker.
+    Provisional { rules_revision: kontiki_storage::Revision },
+    /// A read barrier has brought in newer configuration, so the request must start over.
+    Outdated,
+    /// The configuration and the replica's state include every write that was acknowledged before the request arrived.
+    Confirmed,
+    /// The request won't start over, for example because it may have written something. Its handler takes the barriers that it needs.
+    #[default]
+    Untracked,
+}
+
 #[derive(Default)]
 struct State {
+    freshness: Freshness,
     answers: HashMap<Key, Reply>,
     deferred: Vec<Question>,
     waited: Duration,
@@ -142,6 +159,16 @@ impl Calls {
         }
     }
 
+    #[doc(hidden)]
+    pub fn freshness(&self) -> Freshness {
+        self.state.lock().freshness
+    }
+
+    #[doc(hidden)]
+    pub fn set_freshness(&self, freshness: Freshness) {
+        self.state.lock().freshness = freshness;
+    }
+
     pub fn trace(&self) -> Option<Trace> {
         self.trace
     }
@@ -165,6 +192,16 @@ impl Calls {
         let state = self.state.lock();
         questions.retain(|question| !state.answers.contains_key(&question.key));
         Err(Undecided::Asks(questions))
+    }
+
+    /// Runs a local step with side effects only once, and returns the same result whenever the decision is repeated.
+    #[doc(hidden)]
+    pub fn once<T: Send + Sync + 'static>(&self, key: Key, step: impl FnOnce() -> T) -> Arc<T> {
+        self.answer(&key).unwrap_or_else(|| {
+            let result = Arc::new(step());
+            self.state.lock().answers.insert(key, result.clone());
+            result
+        })
     }
 
     /// Requests a call without ending the decision, which becomes provisional.

@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::admission::{self, Operation};
 use super::commit::{Plan, Reply, commit_builtin, crd_key};
+use super::consistency::DecodedBody;
 use super::options::WriteOptions;
 use super::restore::{self, RestoredFields};
 use super::subresource::Strategy;
@@ -31,10 +32,10 @@ pub use kontiki_base::request::seed::{generate_name as generated, new_uid};
 /// Handles `POST` to a collection.
 pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
-    let mut decoded = Some(decode_body(request, &options)?);
+    let mut decoded = DecodedBody::new(decode_body(request, &options)?, request);
     commit_builtin(request, options.dry_run, |request, view| {
         // The first attempt consumes the decoded body, so that the common case needs no copy.
-        let (mut object, restored) = match decoded.take() {
+        let (mut object, restored) = match decoded.take(request) {
             Some(decoded) => decoded,
             None => again(request, |request| decode_body(request, &options))?,
         };

@@ -7,7 +7,7 @@ use kontiki_store::decode_stored;
 
 use super::list::{settled_view, uint};
 use super::{Answer, Object, Request, convert};
-use crate::versions::{self, Source};
+use crate::versions::Source;
 
 /// Handles `GET` of an object or subresource. Every subresource but `scale` returns the whole object.
 pub async fn get(request: &mut Request) -> Result<Answer> {
@@ -15,16 +15,13 @@ pub async fn get(request: &mut Request) -> Result<Answer> {
         return Err(ApiError::bad_request("the export parameter, deprecated since v1.14, is no longer supported"));
     }
     let view = view(request).await?;
+    request.renew_resource()?;
     let record = view.get(request.key()?.as_str()).ok_or_else(|| not_found(request))?.clone();
 
     let object = match request.info.subresource.as_str() {
         "scale" => {
             // The path of the replica count depends on the requested version.
-            let sources = vec![Source::Record(record.clone())];
-            let object = match versions::prepare(&request.context.callouts, &request.resource, sources).await?.pop() {
-                Some(converted) => serde_json::from_slice(converted.bytes()).unwrap_or_default(),
-                None => request.decide(|request| convert::from_stored(request, decode_stored(&record)?)).await?,
-            };
+            let object = request.decide(|request| convert::from_stored(request, decode_stored(&record)?)).await?;
             Object::Made(match request.resource.scale_paths() {
                 Some(paths) => scale::read(&paths, &object)?,
                 None => object,

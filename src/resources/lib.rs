@@ -17,6 +17,7 @@ pub mod admission;
 pub mod api_use;
 pub mod commit;
 pub mod connect;
+pub mod consistency;
 pub mod convert;
 pub mod create;
 pub mod delete;
@@ -76,7 +77,7 @@ use kontiki_limits::long_running::LongRunning;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::external::{self, Calls, Decided};
 use kontiki_raft::Replica;
-use kontiki_storage::{Kept, Key, Record, View};
+use kontiki_storage::{Kept, Key, Record};
 use kontiki_store::quota::Quota;
 use kontiki_store::{Proposer, checked_key};
 use serde_json::Value;
@@ -303,34 +304,6 @@ impl Request {
             plural => plural,
         };
         ApiError::not_found(&self.resource.group, named, &self.info.name)
-    }
-
-    /// Looks up `resource` again if its CRD or the Kubernetes version has changed. Returns whether it was replaced.
-    ///
-    /// # Errors
-    /// The resource is no longer served.
-    pub fn renew_resource(&mut self) -> Result<bool> {
-        if self.context.types.is_current(&self.resource) {
-            return Ok(false);
-        }
-        let registry = self.context.types.current();
-        let Resource { group, version, plural, .. } = &*self.resource;
-        let current =
-            registry.find(group, version, plural).filter(|current| supported_verbs(current, &self.info).is_some());
-        self.resource = current.cloned().ok_or_else(ApiError::unknown_path)?;
-        self.registry = registry;
-        Ok(true)
-    }
-
-    /// Returns a view that contains every write acknowledged before this call.
-    pub async fn fresh_view(&self) -> Result<View> {
-        tokio::select! {
-            biased;
-            view = kontiki_store::fresh_view(&self.context.replica, self.deadline) => view,
-            () = self.context.dismissal.of_read() => {
-                Err(ApiError::unavailable("no leader confirmed that this replica is up to date").retry_after(1))
-            }
-        }
     }
 }
 

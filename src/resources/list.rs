@@ -30,7 +30,7 @@ use crate::feeds::Scope;
 use crate::index::{Indexes, Range};
 use crate::metrics::METRICS;
 use crate::selection::{Selection, reject_newer_fields};
-use crate::versions::Derived;
+use crate::versions::{self, Derived};
 
 #[allow(deprecated)]
 pub use super::released::{list, select};
@@ -87,18 +87,36 @@ pub enum Version {
 
 /// Handles a list request, and returns the requested page.
 pub(super) async fn requested(request: &mut Request) -> Result<List<Kept>> {
-    let options = Options::read(request)?;
+    let mut options = Options::read(request)?;
     let (view, from) = if options.continues.is_empty() {
-        (view(request, options.version(request)?).await?, Start::default())
+        (first_page_view(request, options.version(request)?).await?, Start::default())
     } else {
         resume_from_token(request, &options.continues).await?
     };
+    if request.renew_resource()? {
+        // The selectable fields may have changed.
+        options = Options::read(request)?;
+    }
+
     let (list, _) = selected(request, &view, options.selection, from, options.limit).await?;
     if list.continues.is_some() {
         request.context.replica.store().keep(&view);
     }
     METRICS.listed(&request.resource, list.read, list.records.len());
     Ok(list)
+}
+
+/// Returns the view for a list without a `continue` token.
+async fn first_page_view(request: &Request, version: Version) -> Result<View> {
+    let view = view(request, version).await?;
+    // A paging informer relists at its last revision. If no watch can resume from there, that list would make it loop.
+    if let Version::Exact(revision) = version
+        && request.query.text("resourceVersionMatch").is_empty()
+    {
+        let resumable = request.context.types.check_resumable(&request.resource, revision).await;
+        resumable.map_err(|_| revision_too_old())?;
+    }
+    Ok(view)
 }
 
 /// The first key of a page, and the number of objects from there on if it is known.
@@ -124,8 +142,10 @@ pub(super) async fn selected(
     from: Start,
     limit: usize,
 ) -> Result<(List<Kept>, Selection)> {
-    let resource = request.resource.clone();
-    let needs_webhook = selection.needs_converter(&resource);
+    let needs_webhook = selection.needs_converter(&request.resource);
+    // A cached conversion may be outdated, and must not select objects for deletion.
+    let must_convert_afresh = needs_webhook && request.info.verb == Verb::DeleteCollection;
+    let resource = if must_convert_afresh { versions::uncached(&request.resource) } else { request.resource.clone() };
     // A name alone may be searched in all namespaces.
     let is_single_object = selection.name.is_some() && (!resource.namespaced || !selection.namespace.is_empty());
     let is_long = || {
@@ -369,9 +389,7 @@ pub async fn view(request: &Request, version: Version) -> Result<View> {
         Version::NotOlderThan(revision) => settled_view(request, revision).await,
         Version::Exact(revision) => {
             settled_view(request, revision).await?;
-            store
-                .table_view_at(&request.resource.table, revision)
-                .map_err(|Compacted { .. }| ApiError::expired("The resourceVersion for the provided list is too old."))
+            store.table_view_at(&request.resource.table, revision).map_err(|Compacted { .. }| revision_too_old())
         }
     }
 }
@@ -389,6 +407,10 @@ pub async fn settled_view(request: &Request, revision: Revision) -> Result<View>
         Ok(view) => Ok(view),
         Err(_) => Err(revision_too_large(revision, store.applied_revision())),
     }
+}
+
+fn revision_too_old() -> ApiError {
+    ApiError::expired("The resourceVersion for the provided list is too old.")
 }
 
 fn revision_too_large(requested: Revision, current: Revision) -> ApiError {

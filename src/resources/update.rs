@@ -20,6 +20,7 @@ use serde_json::Value;
 use super::admission::{self, Operation};
 use super::commit::{Plan, commit_builtin};
 use super::create::{self, again, expiry, parse_version};
+use super::consistency::DecodedBody;
 use super::options::WriteOptions;
 use super::release;
 use super::subresource::Strategy;
@@ -36,11 +37,11 @@ pub use super::released::decide;
 pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;
     let strategy = Strategy::of(request)?;
-    let mut decoded = Some(decode_body(request, &options)?);
+    let mut decoded = DecodedBody::new(decode_body(request, &options)?, request);
     commit_builtin(request, options.dry_run, |request, view| {
         excerpts::plan(request, view, |request, excerpt| {
             // The first attempt consumes the decoded body, so that the common case needs no copy.
-            let sent = match decoded.take() {
+            let sent = match decoded.take(request) {
                 Some(object) => object,
                 None => again(request, |request| decode_body(request, &options))?,
             };
@@ -191,6 +192,8 @@ pub(super) fn plan(
     if delete::is_finished(request, &object, &old) {
         // Clients expect the object that they sent, with its `resourceVersion` from before the deletion.
         plan.shows_old = true;
+        plan.join_read_conditions(mutation_effects);
+        plan.join_read_conditions(validation_effects);
         plan.delete(key);
         services::delete(request, &old).enter(&mut plan, &old)?;
         return Ok(plan);

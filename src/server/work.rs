@@ -20,16 +20,19 @@ use kontiki_resources::{self as resources, Request, input};
 
 /// Runs a request. `width` is its number of seats: more than one if it reads many objects.
 pub async fn run(request: Request, width: u32, connection: &Arc<Connection>) -> (Request, Response<Body>) {
-    run_seated(request, width, connection, || {}).await
+    let (request, result) = run_seated(request, width, connection, || {}).await;
+    let response = result.unwrap_or_else(|error| respond::encode(&request, Err(error), connection));
+    (request, response)
 }
 
-/// Like [`run`]. Calls `release_seats` if the request has to wait for its client to read other responses.
+/// Like [`run`], but doesn't encode or audit the handler's error, so that the caller can still run the request again. Calls
+/// `release_seats` if the request has to wait for its client to read other responses.
 pub(super) async fn run_seated(
     mut request: Request,
     width: u32,
     connection: &Arc<Connection>,
     release_seats: impl FnOnce(),
-) -> (Request, Response<Body>) {
+) -> (Request, Result<Response<Body>, ApiError>) {
     let user = request.user.clone();
     let connection = connection.clone();
     // Memory may have run out while the request was queued, if the client doesn't read its other responses.
@@ -45,8 +48,7 @@ pub(super) async fn run_seated(
         let (body_bytes, stored_bytes) = compute::run(memory).await;
         // Only the body counts: a stored object must remain writable, or its finalizers could never be removed.
         if let Err(error) = check_decoded_size(&request, body_bytes) {
-            let response = respond::encode(&request, Err(error), &connection);
-            return (request, response);
+            return (request, Err(error));
         }
         // If the client disconnects, the pool still runs the request until it waits for something.
         let open = request.trail.open();
@@ -55,7 +57,7 @@ pub(super) async fn run_seated(
                 Ok(()) => resources::handle(&mut request).await,
                 Err(error) => Err(error),
             };
-            let response = respond::encode(&request, answer, &connection);
+            let response = answer.map(|answer| respond::encode(&request, Ok(answer), &connection));
             drop(open);
             (request, response)
         };
@@ -82,13 +84,13 @@ pub(super) async fn run_seated(
         None => body,
     };
     if !respond::is_long(&request, &answer, Kept::length) {
-        let response = respond::encode(&request, answer, &connection);
-        return (request, response.map(hold_admission));
+        let response = answer.map(|answer| respond::encode(&request, Ok(answer), &connection).map(hold_admission));
+        return (request, response);
     }
     let work = async move {
         let answer = if needs_room { has_room(&connection).and(answer) } else { answer };
-        let response = respond::encode(&request, answer, &connection);
-        (request, response.map(hold_admission))
+        let response = answer.map(|answer| respond::encode(&request, Ok(answer), &connection).map(hold_admission));
+        (request, response)
     };
     compute::request(&user, 0, Box::pin(work)).await
 }

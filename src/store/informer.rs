@@ -1,9 +1,11 @@
 //! Informers: in-memory indexes over stored objects, kept up to date by the store's watch events. Authorizers use them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use kontiki_storage::{Cursor, Key, Record, Store};
+use kontiki_storage::{Cursor, Key, Record, Revision, Store};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// An index over the objects of some tables.
@@ -26,12 +28,22 @@ pub struct Informer<I> {
     index: RwLock<I>,
     /// The position in each table's events, in the order of [`Index::TABLES`].
     cursors: Mutex<Vec<Cursor>>,
+    /// The revision up to which the store has published its events.
+    published: watch::Receiver<Revision>,
+    /// A revision up to which the index has all events.
+    indexed: AtomicU64,
 }
 
 impl<I: Index> Informer<I> {
     /// Reads the tables and follows their events until `stopping` is canceled.
     pub fn start(store: &Store, stopping: &CancellationToken) -> Arc<Informer<I>> {
-        let informer = Informer { store: store.clone(), index: RwLock::default(), cursors: Mutex::default() };
+        let informer = Informer {
+            store: store.clone(),
+            index: RwLock::default(),
+            cursors: Mutex::default(),
+            published: store.revisions(),
+            indexed: AtomicU64::new(0),
+        };
         *informer.cursors.lock() = I::TABLES.iter().map(|table| informer.read_table(table)).collect();
         let informer = Arc::new(informer);
 
@@ -55,8 +67,18 @@ impl<I: Index> Informer<I> {
         self.index.read()
     }
 
-    /// Applies all events that the store has published before the call.
+    /// Applies all events up to a revision that the store has reached. Takes no lock if they are applied already.
+    #[doc(hidden)]
+    pub fn catch_up_to(&self, revision: Revision) {
+        if self.indexed.load(Ordering::Acquire) < revision {
+            self.catch_up();
+        }
+    }
+
+    /// Makes the index at least as new as every view and event that the caller has seen.
     pub fn catch_up(&self) {
+        // A view becomes visible just before its events. Reading the revision waits for them.
+        let published = *self.published.borrow();
         let mut cursors = self.cursors.lock();
         for (table, cursor) in I::TABLES.iter().zip(cursors.iter_mut()) {
             loop {
@@ -71,6 +93,7 @@ impl<I: Index> Informer<I> {
                 }
             }
         }
+        self.indexed.fetch_max(published, Ordering::Release);
     }
 
     /// Reindexes a whole table, and returns a cursor for the events after that. Retries if a compaction has dropped those

@@ -5,7 +5,7 @@
 //!
 //! | marker | rewritten when |
 //! |---|---|
-//! | admission | a policy, webhook configuration, class or ServiceCIDR changes, or the authority marker does |
+//! | admission | a policy, webhook configuration, class or ServiceCIDR changes; a role, binding or APIService is updated or deleted; or the authority marker changes |
 //! | LimitRanges, per namespace | a LimitRange in the namespace changes |
 //! | authority | a credential is revoked, or the Kubernetes version changes |
 //! | lifecycle, per namespace, CRD or ServiceCIDR | the object is created or is terminating |
@@ -38,6 +38,16 @@ const ADMISSION_TABLES: &[&str] = &[
     "validatingadmissionpolicies.admissionregistration.k8s.io",
     "validatingadmissionpolicybindings.admissionregistration.k8s.io",
     "validatingwebhookconfigurations.admissionregistration.k8s.io",
+];
+
+/// The tables whose updates and deletions the admission marker covers. A new object only adds a permission or an API. A replica
+/// that lacks it rejects the request, and a read barrier corrects that.
+const ADDITIVE_TABLES: &[&str] = &[
+    "apiservices.apiregistration.k8s.io",
+    "clusterrolebindings.rbac.authorization.k8s.io",
+    "clusterroles.rbac.authorization.k8s.io",
+    "rolebindings.rbac.authorization.k8s.io",
+    "roles.rbac.authorization.k8s.io",
 ];
 
 /// The key of the record that holds the cluster's Kubernetes version.
@@ -117,12 +127,14 @@ pub(super) fn mark(transaction: &mut Transaction) {
     for write in &transaction.writes {
         let key = write.key();
         let table = key.table();
+        let is_new = || transaction.conditions.contains(&Condition::Absent(key.clone()));
 
         let changes_authority = table == REVOCATIONS || key.as_str() == RELEASE;
         if changes_authority {
             add(rewrite(AUTHORITY_MARKER.into()));
         }
-        if changes_authority || ADMISSION_TABLES.contains(&table) {
+        let may_withdraw = ADDITIVE_TABLES.contains(&table) && !is_new();
+        if changes_authority || may_withdraw || ADMISSION_TABLES.contains(&table) {
             add(rewrite(ADMISSION_MARKER.into()));
         }
 
@@ -134,9 +146,8 @@ pub(super) fn mark(transaction: &mut Transaction) {
         }
 
         if CONTAINER_TABLES.contains(&table) {
-            let is_new = transaction.conditions.contains(&Condition::Absent(key.clone()));
             match write {
-                Write::Put { value, .. } if is_new || is_terminating(value) => add(rewrite(lifecycle_marker(key))),
+                Write::Put { value, .. } if is_new() || is_terminating(value) => add(rewrite(lifecycle_marker(key))),
                 Write::Put { .. } => {}
                 Write::Delete { .. } => add(Write::Delete { key: lifecycle_marker(key) }),
             }
@@ -274,8 +285,20 @@ mod tests {
     }
 
     #[test]
+    fn new_permissions_disturb_no_write_but_changed_ones_do() {
+        let key = "rolebindings.rbac.authorization.k8s.io/a/b";
+        let survives = |changes| survives(level::CONTENTION, changes, |view| unchanged(view, "pods", "a").collect());
+        let create = Transaction { conditions: vec![Condition::Absent(key.into())], ..put(key, "{}") };
+        let delete = Transaction { conditions: Vec::new(), writes: vec![Write::Delete { key: key.into() }] };
+
+        assert!(survives(vec![create.clone()]));
+        assert!(!survives(vec![create.clone(), put(key, "{}")]));
+        assert!(!survives(vec![create, delete]));
+    }
+
+    #[test]
     fn tables_of_rules_exist() {
-        for table in ADMISSION_TABLES.iter().chain(CONTAINER_TABLES) {
+        for table in ADMISSION_TABLES.iter().chain(ADDITIVE_TABLES).chain(CONTAINER_TABLES) {
             assert!(BUILTIN.resources().any(|resource| &*resource.table == *table), "{table}");
         }
     }

@@ -38,11 +38,28 @@ fn depends_on_search(request: &Request, view: &View) -> bool {
 
 /// Makes the transaction fail if any admission configuration has changed since `view`.
 pub(super) fn add_for_unconfirmed_view(request: &Request, view: &View, transaction: &mut Transaction) {
+    // Both phases of admission may have read the same object.
+    transaction.conditions.dedup();
+    let schemas = schemas_of_read_objects(view, transaction);
+    transaction.conditions.extend(schemas);
+
     // No marker tracks quotas, because their status changes all the time. Only a confirmed view shows which ones apply.
     if may_charge_quota(request, creates(transaction)) {
         transaction.conditions.push(Condition::EmptyPrefix(quota_prefix(request.namespace())));
     }
     transaction.conditions.extend(configuration_unchanged(request, view));
+}
+
+/// Conditions on the CRDs of the custom resources that admission has read. A new default changes a policy's parameter too.
+fn schemas_of_read_objects(view: &View, transaction: &Transaction) -> Vec<Condition> {
+    let crds = transaction.conditions.iter().filter_map(|condition| match condition {
+        // The tables of the core group have no dot, and no CRD.
+        Condition::At(key, _) if key.table().contains('.') && !is_written(condition, transaction) => {
+            view.kept(&format!("{DEFINITIONS}/{}", key.table()))
+        }
+        _ => None,
+    });
+    crds.map(|crd| Condition::At(crd.key().clone(), crd.modified())).collect()
 }
 
 /// Makes the transaction fail if a revocation, the Kubernetes version or a container's lifecycle has changed since

@@ -16,9 +16,9 @@ use kontiki_api::object::Fields;
 use kontiki_base::request::Verb;
 use kontiki_base::traces::Span;
 use kontiki_limits::{Owner, compute};
-use kontiki_outgoing::external::{Decided, Undecided};
+use kontiki_outgoing::external::{Decided, Freshness, Undecided};
 use kontiki_storage::{Condition, Key, Record, Revision, Transaction, View, Write};
-use kontiki_store::contention::{Attempt, Charge, PendingWrite, Proposal};
+use kontiki_store::contention::{Attempt, Charge, PendingWrite, Proposal, is_written};
 use kontiki_store::{Proposer, quota, rules};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -76,6 +76,12 @@ impl Plan {
         self.transaction.writes.splice(0..0, other.writes);
     }
 
+    /// Adds the conditions on the objects that `other` has only read, and none of its writes.
+    pub(crate) fn join_read_conditions(&mut self, other: Transaction) {
+        let read = other.conditions.iter().filter(|condition| !is_written(condition, &other));
+        self.transaction.conditions.extend(read.cloned());
+    }
+
     /// Stores an object. The store inserts the new revision at the byte offset `revision_at`. `expires_at` is in Unix
     /// seconds.
     pub fn put(&mut self, key: Key, value: Bytes, revision_at: u32, expires_at: Option<u64>) {
@@ -127,12 +133,8 @@ async fn run(
 ) -> Result<Answer> {
     let checkpoint = request.checkpoint();
     let mut write = PendingWrite::new(request.context.proposer.clone(), request.deadline);
-    if conditions::should_confirm_first(request, write.view()) {
-        let view = request.fresh_view().await?;
-        // The body has been decoded already. If its CRD has changed since, a retry must decode it again.
-        if request.context.types.is_current(&request.resource) {
-            write.confirm(view);
-        }
+    if request.calls.freshness() == Freshness::Confirmed || conditions::should_confirm_first(request, write.view()) {
+        write.confirm(request.fresh_view().await?);
     }
 
     let mut admission_span = Span::begin(request.trace, ADMISSION_SPAN);
@@ -145,8 +147,7 @@ async fn run(
         // No transaction will check a rejection, a no-op or a dry run, so make sure that its view was up to date.
         if !must_propose && !write.is_confirmed() {
             write.confirm(request.fresh_view().await?);
-            let has_resource_changed = request.renew_resource()?;
-            if has_resource_changed || write.view().revision() != view.revision() {
+            if write.view().revision() != view.revision() {
                 continue;
             }
         }
@@ -156,7 +157,12 @@ async fn run(
         }
         drop(admission_span);
 
-        let reason = match propose(request, &mut write, &view, transaction, planner).await? {
+        let attempt = propose(request, &mut write, &view, transaction, planner).await;
+        if !matches!(attempt, Ok(Attempt::Retry(_))) {
+            // The write may be in the log, so no later error may start the request over.
+            request.calls.set_freshness(Freshness::Untracked);
+        }
+        let reason = match attempt? {
             Attempt::Committed(_) if shows_old => return answer(request, reply, unchanged),
             Attempt::Committed(revision) => {
                 signers::count_issued(request, &view, &reply);
@@ -169,9 +175,11 @@ async fn run(
         let admission_revision = rules::admission_revision(&view);
         drop(reply);
         drop(view);
-        Box::pin(compute::wait(write.prepare_retry(reason, request.fresh_view()))).await?;
-        request.context.proposer.admission_churn().observe_retry(admission_revision, write.view());
-        request.renew_resource()?;
+        let prepared = Box::pin(compute::wait(write.prepare_retry(reason, request.read_barrier()))).await;
+        // A request that starts over is a sign of churn too.
+        let context = &request.context;
+        context.proposer.admission_churn().observe_retry(admission_revision, &context.replica.store().view());
+        prepared?;
         admission_span = Span::begin(request.trace, ADMISSION_SPAN);
     }
 }
@@ -183,10 +191,7 @@ async fn view_for_planning(request: &mut Request, write: &PendingWrite<Proposer>
         view = Box::pin(request.context.quota.make_room(&request.context.proposer, request.deadline)).await?;
     }
     request.calls.check_credential(&view)?;
-    if request.resource.custom().is_none() {
-        // The Kubernetes version must not be older than the view, on which the transaction's conditions are based.
-        request.renew_resource()?;
-    }
+    request.align_with(&view).await?;
     Ok(view)
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kontiki_api::error::{ApiError, Result};
 use kontiki_audit::Trail;
+use kontiki_auth::authorize::Denial;
 use kontiki_auth::impersonate::impersonated;
 use kontiki_auth::revocations::Credential;
 use kontiki_auth::{Attributes, Decision, Peer, User};
@@ -15,7 +16,7 @@ use kontiki_resources::Context;
 use tokio::time::Instant;
 
 use super::timeouts::Timeouts;
-use super::{Exchange, StepResult, is_long_running};
+use super::{Exchange, StepResult};
 use crate::history;
 use crate::keys::streams::Access;
 use crate::keys::{revocations, rotation};
@@ -29,7 +30,8 @@ impl Exchange {
         let path = self.head.uri.path();
         let headers = &mut self.head.headers;
         let _waiting = meter::waiting(Step::Authentication);
-        let credential = authenticator.credential(peer, path, headers, replica, &mut self.warnings).await;
+        let annotations = &mut self.token_annotations;
+        let credential = authenticator.credential(peer, path, headers, replica, &mut self.warnings, annotations).await;
         let result = match &credential {
             Ok(_) => "success",
             Err(_) if peer.has_credentials(headers) => "error",
@@ -54,12 +56,12 @@ impl Exchange {
         let cache = &self.server.impersonation;
         cache.adopt(self.server.context.gates());
 
-        // A long-running request is authorized again while it runs. That needs the headers, which `impersonated` removes.
-        let keeps_headers = is_long_running(&self.info) && self.head.headers.contains_key("impersonate-user");
-        let original_headers = keeps_headers.then(|| self.head.headers.clone());
+        // The request may be authorized again. That needs the headers, which `impersonated` removes.
+        let original_headers = self.head.headers.contains_key("impersonate-user").then(|| self.head.headers.clone());
 
         let attributes = Attributes::of(&credential.user, &self.info);
         let calls = Calls::default();
+        let began = Instant::now();
         let check = impersonated(&attributes, &mut self.head.headers, authorizer, replica, &calls, cache);
         let checked = tokio::time::timeout_at(timeouts.request_deadline, check).await.map_err(|_| timed_out())?;
 
@@ -69,6 +71,7 @@ impl Exchange {
             user = Arc::new(impersonated_user);
             self.tracker.set_user(&user);
             trail.impersonates(&user, &constraint);
+            trail.took("impersonation", began.elapsed());
             impersonation = original_headers.map(|headers| Box::new((user.clone(), headers)));
         }
         self.access = Some(Access { credential: credential.clone(), impersonation });
@@ -77,6 +80,7 @@ impl Exchange {
 
     /// Authorizes the request. Most requests are allowed by local state alone, and wait for nothing.
     pub(super) async fn authorize(&mut self, user: &Arc<User>, trail: &Trail, timeouts: &Timeouts) -> StepResult<()> {
+        self.annotations_before_decision = trail.annotations();
         let calls = Calls::new(self.span.trace());
         let mut began = Instant::now();
         let provisional = self.server.context.authorizer.authorize(&self.attributes(user), &calls);
@@ -91,6 +95,26 @@ impl Exchange {
         let confirmation = self.confirm_decision(user, provisional, began, &calls, trail);
         let result = tokio::time::timeout_at(timeouts.request_deadline, confirmation).await.map_err(|_| timed_out())?;
         Ok(result?)
+    }
+
+    /// Repeats the impersonation check and the authorization of a request that starts over.
+    pub(super) async fn authorize_again(
+        &mut self,
+        user: &Arc<User>,
+        trail: &Trail,
+        timeouts: &Timeouts,
+    ) -> StepResult<()> {
+        trail.forget_since(self.annotations_before_decision);
+
+        let Access { credential, impersonation } = self.access()?;
+        if let Some((_, headers)) = impersonation.as_deref() {
+            let Context { authorizer, replica, .. } = &*self.server.context;
+            let attributes = Attributes::of(&credential.user, &self.info);
+            let mut headers = headers.clone();
+            let calls = Calls::default();
+            impersonated(&attributes, &mut headers, authorizer, replica, &calls, &self.server.impersonation).await?;
+        }
+        self.authorize(user, trail, timeouts).await
     }
 
     /// Makes a provisional decision final, and records it. A webhook's reply or newer state may overturn a provisional denial.
@@ -113,12 +137,12 @@ impl Exchange {
             }
         };
         METRICS.authorization.count(decision.as_ref().map_or("error", Decision::result), began.elapsed());
-        let checked = decision.and_then(|decision| {
-            trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason());
-            decision.or_forbidden(&attributes)
-        });
+        match &decision {
+            Err(_) | Ok(Decision::Deny(Denial { error: Some(_), .. })) => trail.authorization_failed(),
+            Ok(decision) => trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason()),
+        }
         trail.took("authorization", began.elapsed());
-        checked
+        decision?.or_forbidden(&attributes)
     }
 
     /// What the authorizer is asked about.

@@ -15,23 +15,26 @@ use kontiki_base::metrics::Counted;
 use kontiki_base::request::negotiate::Offer;
 use kontiki_base::request::seed::Seed;
 use kontiki_base::request::{Accept, Verb};
+use kontiki_limits::long_running::Running;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::external::Calls;
 use kontiki_proxy::ClientRequest;
 use kontiki_resources::connect::connects;
+use kontiki_resources::consistency::outdated;
 use kontiki_resources::respond::Body;
 use kontiki_resources::{Request, respond};
 use kontiki_storage::View;
 use tokio::time::Instant;
 
+use super::consistency::{Inputs, Proof};
 use super::responses::{not_found, plain};
 use super::telemetry::AUDIT_ID;
 use super::timeouts::Timeouts;
-use super::{Exchange, StepResult, already_read, is_long_running, take_body};
+use super::{Exchange, StepResult, Stop, already_read, is_long_running, take_body};
 use crate::aggregator::services::ApiService;
 use crate::diagnostics::log_level;
 use crate::metrics::METRICS;
-use crate::release::report::Report;
+use crate::release::kubeadm;
 use crate::{fairness, paths, request_body, top, work};
 
 /// The maximum time that a request waits for a replica that has just started.
@@ -40,7 +43,15 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connecting, finding the end of the log and catching up take about 15 round trips.
 const STARTUP_SLACKS: u32 = 5;
 
+/// The resource that serves a request, and the representation of the response.
+struct Route {
+    registry: Arc<Registry>,
+    resource: Arc<Resource>,
+    accept: Accept,
+}
+
 impl Exchange {
+    /// Makes one attempt to serve the request.
     pub(super) async fn dispatch(
         &mut self,
         user: Arc<User>,
@@ -49,8 +60,7 @@ impl Exchange {
         timeouts: &Timeouts,
     ) -> StepResult<Response<Body>> {
         // Discovery from outdated state would make clients believe that custom and aggregated types were deleted.
-        let is_discovery = ["/api", "/openapi"].iter().any(|part| self.info.path.starts_with(part));
-        if (self.info.is_resource || is_discovery) && !self.server.health.is_caught_up() {
+        if (self.info.is_resource || self.is_discovery()) && !self.server.health.is_caught_up() {
             self.wait_until_caught_up(timeouts.storage_deadline).await?;
         }
 
@@ -69,6 +79,10 @@ impl Exchange {
         } else {
             self.serve_non_resource(user, body, timeouts).await
         }
+    }
+
+    fn is_discovery(&self) -> bool {
+        ["/api", "/openapi"].iter().any(|part| self.info.path.starts_with(part))
     }
 
     /// Waits until a replica that has just started has every write that was acknowledged before.
@@ -117,6 +131,10 @@ impl Exchange {
             return Ok(response);
         }
 
+        if self.is_discovery() {
+            self.confirm_discovery(timeouts).await?;
+        }
+
         self.head.extensions.insert(user);
         self.head.extensions.insert(self.access()?.credential.clone());
         let response = Box::pin(paths::answer(&self.server, &self.head, &self.info, &self.query)).await?;
@@ -134,30 +152,33 @@ impl Exchange {
         if let Some(reason) = self.server.divergence() {
             return Err(ApiError::unavailable(reason).into());
         }
-        let deadline = timeouts.storage_deadline;
-        let Some((registry, resource)) = self.resolve(deadline).await? else { return Ok(not_found()) };
-        if self.head.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"kubeadm/")) {
-            Report::of(&self.server.context).tell_kubeadm(&self.info, &mut self.warnings)?;
-        }
-        self.path_exists = true;
-        self.is_custom = resource.custom().is_some();
-        let accept = self.negotiate(&resource)?;
-
-        let client =
-            if connects(&self.info) { Some(Box::new(self.request_for_backend(&user, peer, body)?)) } else { None };
-        let has_body = client.is_none() && !matches!(self.info.verb, Verb::Get | Verb::List | Verb::Watch);
-        let body = if has_body { self.read_body(body).await? } else { Bytes::new() };
+        let Route { registry, resource, accept } = match self.route(&user).await {
+            Ok(Some(route)) => route,
+            missing => {
+                Box::pin(self.confirm_missing_route(timeouts)).await?;
+                return Ok(missing.map(|_| not_found())?);
+            }
+        };
+        let inputs = self.take_inputs(body).await?;
 
         // Seats are taken after the whole body has arrived, so that slow clients don't occupy them, and released with
         // the response.
-        let watch = (self.info.verb == Verb::Watch).then(|| self.begin_long_running(&user)).transpose()?;
+        let mut running = is_long_running(&self.info).then(|| self.begin_long_running(&user)).transpose()?;
         let width = fairness::width(&self.server.context.replica.store().view(), &resource, &self.info, &self.query);
-        let is_costly = |view: &View| work::is_costly(view, &resource, &self.info, body.len(), width);
+        let is_costly = |view: &View| work::is_costly(view, &resource, &self.info, inputs.body.len(), width);
         let mut turn = self.wait_for_turn(&user, is_costly, timeouts.queue_wait).await?;
         let mut seat = self.wait_for_seats(&user, width, timeouts.queue_wait).await?;
 
-        let seed = Seed::default();
-        let calls = Calls::new(self.span.trace()).with_credential(self.access()?.credential.clone());
+        let proof = Proof::for_resource(&resource, &self.info, &self.query);
+        if let Err(stop) = self.confirm(proof, Some(&resource), timeouts).await {
+            self.inputs = Some(Box::new(inputs));
+            return Err(stop);
+        }
+        let client = connects(&self.info).then(|| self.request_for_backend(peer, body, running.take()).map(Box::new));
+        let client = client.transpose()?;
+
+        let Inputs { body, seed, calls } = inputs;
+        calls.set_freshness(self.freshness);
         let request = Request {
             context: self.server.context.clone(),
             info: self.info.clone(),
@@ -168,7 +189,7 @@ impl Exchange {
             accept,
             body,
             client,
-            deadline,
+            deadline: timeouts.storage_deadline,
             registry,
             // These three are the released names of `seed` and `calls`.
             draw: seed.clone(),
@@ -185,33 +206,59 @@ impl Exchange {
             drop(seat.take());
             drop(turn.take());
         };
-        let (request, response) = work::run_seated(request, width, &self.connection, release_seats).await;
+        let (request, result) = work::run_seated(request, width, &self.connection, release_seats).await;
+
+        self.freshness = request.calls.freshness();
+        let mut confirmed = Ok(());
+        if let Err(error) = &result {
+            confirmed = Box::pin(self.confirm_error(error, proof, &request.resource, timeouts)).await;
+        }
+        let response =
+            confirmed.map(|()| result.unwrap_or_else(|error| respond::encode(&request, Err(error), &self.connection)));
 
         self.query = request.query;
         self.head.headers = request.headers;
+        if matches!(response, Err(Stop::Outdated)) {
+            self.warnings = request.warnings;
+            self.inputs = Some(Box::new(Inputs { body: request.body, seed: request.seed, calls: request.calls }));
+            return response;
+        }
+
         self.time_waited += request.calls.waited();
-        let Some(running) = watch else { return Ok(response) };
+        let response = response?;
+        let Some(running) = running else { return Ok(response) };
         let response = response.map(|body| body.keeping(running));
         Ok(respond::in_messages(response, &self.head.headers, self.head.extensions.remove(), &self.connection)?)
     }
 
-    /// Finds the resource that the path names, and its registry. `None` is confirmed by a read barrier, because another replica
-    /// may have established a CRD a moment ago.
-    async fn resolve(&self, deadline: Instant) -> Result<Option<(Arc<Registry>, Arc<Resource>)>> {
+    /// Finds the resource that the path names. Returns `None` if its group is unknown.
+    async fn route(&mut self, user: &User) -> Result<Option<Route>> {
         let context = &self.server.context;
-        let find = |registry: Arc<Registry>| {
-            let found = kontiki_resources::resolve(&registry, &self.info, &self.head.method);
-            found.map(|found| found.map(|resource| (registry, resource)))
-        };
-        // Built-in versions only change with the Kubernetes version, and an upgrade waits for all replicas.
-        if context.types.builtin().version(&self.info.group, &self.info.version).is_some() {
-            return find(context.registry()).transpose();
+        // A request for a built-in resource need not wait until new CRDs are compiled.
+        let is_builtin =
+            context.types.builtin().find(&self.info.group, &self.info.version, &self.info.resource).is_some();
+        let registry = if is_builtin { context.registry() } else { context.types.current() };
+        let resource = kontiki_resources::resolve(&registry, &self.info, &self.head.method).transpose()?;
+        let Some(resource) = resource else { return Ok(None) };
+
+        if self.head.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"kubeadm/")) {
+            Box::pin(kubeadm::notify(context, user, &self.info, &mut self.warnings)).await?;
         }
-        if let Some(Ok(found)) = find(context.types.current()) {
-            return Ok(Some(found));
+        self.path_exists = true;
+        self.is_custom = resource.custom().is_some();
+        let accept = self.negotiate(&resource)?;
+        Ok(Some(Route { registry, resource, accept }))
+    }
+
+    /// Returns the inputs of the previous attempt. The first attempt reads the request body.
+    async fn take_inputs(&mut self, body: &mut Option<Incoming>) -> Result<Inputs> {
+        if let Some(inputs) = self.inputs.take() {
+            return Ok(*inputs);
         }
-        kontiki_store::fresh_view(&context.replica, deadline).await?;
-        find(context.types.current()).transpose()
+        let has_body = !connects(&self.info) && !matches!(self.info.verb, Verb::Get | Verb::List | Verb::Watch);
+        let body = if has_body { self.read_body(body).await? } else { Bytes::new() };
+        let calls = Calls::new(self.span.trace()).with_credential(self.access()?.credential.clone());
+        Ok(Inputs { body, seed: Seed::default(), calls })
     }
 
     /// Chooses the representation of the response from the `Accept` header.
@@ -243,11 +290,15 @@ impl Exchange {
         Ok(whole)
     }
 
-    /// Prepares the request to be passed on to a kubelet, pod or service.
-    fn request_for_backend(&mut self, user: &User, peer: &Peer, body: &mut Option<Incoming>) -> Result<ClientRequest> {
-        let running = self.begin_long_running(user)?;
+    /// Prepares the request to be passed on to a kubelet, pod, service or aggregated API server.
+    fn request_for_backend(
+        &mut self,
+        peer: &Peer,
+        body: &mut Option<Incoming>,
+        running: Option<Running>,
+    ) -> Result<ClientRequest> {
         ClientRequest::check(&self.head)?;
-        Ok(ClientRequest::new(&mut self.head, take_body(body)?, peer.address.ip(), Some(running)))
+        Ok(ClientRequest::new(&mut self.head, take_body(body)?, peer.address.ip(), running))
     }
 
     /// Passes the request on to an aggregated API server.
@@ -259,13 +310,22 @@ impl Exchange {
         body: &mut Option<Incoming>,
         timeouts: &Timeouts,
     ) -> StepResult<Response<Body>> {
-        // The other server has its own limits, so the seat is free as soon as the request is passed on.
-        drop(self.wait_for_seats(&user, 1, timeouts.queue_wait).await?);
+        // The first attempt has read the body for a CRD, which the APIService has replaced.
+        if body.is_none() {
+            return Err(outdated().into());
+        }
 
+        let seat = self.wait_for_seats(&user, 1, timeouts.queue_wait).await?;
         let running = is_long_running(&self.info).then(|| self.begin_long_running(&user)).transpose()?;
+        // The server's own calls are webhooks of another request, which has its own proof.
+        if !peer.is_in_process() {
+            self.confirm(Proof::BarrierIfQuorum, None, timeouts).await?;
+        }
+        // The other server has its own limits, so the seat is free as soon as the request is passed on.
+        drop(seat);
+
         self.head.headers.insert(AUDIT_ID, self.audit_id.clone());
-        ClientRequest::check(&self.head)?;
-        let client = ClientRequest::new(&mut self.head, take_body(body)?, peer.address.ip(), running);
+        let client = self.request_for_backend(peer, body, running)?;
         let _waiting = meter::waiting(Step::Backend);
         let answered = self.server.aggregator.forward(service, &user, client, &self.info, &self.query).await;
         answered.or_else(|error| match error.code {

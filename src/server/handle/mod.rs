@@ -5,10 +5,12 @@
 //! 1. [`timeouts`] computes its deadlines.
 //! 2. [`access`] authenticates the client, applies impersonation and authorizes the request.
 //! 3. [`dispatch`] passes it to an aggregated API server, a non-resource endpoint or a resource, after [`capacity`] has admitted it.
+//!    [`consistency`] repeats steps 2 and 3 if this replica's configuration was outdated.
 //! 4. [`responses`] adds the common headers, and [`telemetry`] records the outcome.
 
 mod access;
 mod capacity;
+mod consistency;
 mod dispatch;
 mod responses;
 mod telemetry;
@@ -29,11 +31,13 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_audit::Trail;
+use kontiki_auth::authenticate::AuditAnnotations;
 use kontiki_auth::{Peer, User};
 use kontiki_base::request::{Query, RequestInfo, Verb};
 use kontiki_base::traces::Span;
 use kontiki_limits::connections::Connection;
 use kontiki_resources::connect::connects;
+use kontiki_resources::consistency::{Freshness, outdated};
 use kontiki_resources::respond::Body;
 use tokio::time::Instant;
 
@@ -44,6 +48,7 @@ use crate::metrics::{METRICS, Sending};
 use crate::outgoing::panicked;
 use crate::top::Tracker;
 use crate::{Server, members, metrics, request_body};
+use consistency::Inputs;
 pub(crate) use responses::plain;
 use timeouts::Timeouts;
 
@@ -130,11 +135,19 @@ struct Exchange {
     schema: Option<Arc<Schema>>,
     /// The seat that the request took early, to call an authorization webhook.
     authorization_seat: Option<Seat>,
+    /// Whether the configuration of the current attempt is known to be up to date.
+    freshness: Freshness,
+    /// What an outdated attempt has left for the next one.
+    inputs: Option<Box<Inputs>>,
+    /// The number of audit annotations that precede the authorization decision.
+    annotations_before_decision: usize,
     started: Instant,
     /// The time spent in webhooks and queues, which the SLI latency metric excludes.
     time_waited: Duration,
     /// Sent as `Warning` headers.
     warnings: Vec<String>,
+    /// The audit annotations from authentication, which precedes the trail.
+    token_annotations: AuditAnnotations,
     audit_id: HeaderValue,
     /// The verb label of metrics.
     verb: &'static str,
@@ -160,6 +173,8 @@ enum Stop {
     Error(Box<ApiError>),
     /// The server has no capacity. The client gets a plain text 429, as from kube-apiserver.
     Throttled(Rejected),
+    /// A read barrier has brought in newer configuration, so the request starts over.
+    Outdated,
 }
 
 impl From<ApiError> for Stop {
@@ -203,9 +218,13 @@ impl Exchange {
             info,
             schema: None,
             authorization_seat: None,
+            freshness: Freshness::Untracked,
+            inputs: None,
+            annotations_before_decision: 0,
             started,
             time_waited: Duration::ZERO,
             warnings: Vec::new(),
+            token_annotations: Vec::new(),
             path_exists: false,
             is_custom: false,
             is_answered: false,
@@ -226,6 +245,7 @@ impl Exchange {
 
     /// Runs the handler chain. `body` stays `Some` unless the request body was read to its end or passed on.
     async fn answer(&mut self, peer: &Peer, body: &mut Option<Incoming>) -> Result<Response<Body>> {
+        crate::large_headers::check(&self.head)?;
         let timeouts =
             Timeouts::new(&self.info, &self.query, self.started, self.server.context.settings.request_timeout)?;
         // A joining replica has no credentials yet. These endpoints check its join token themselves.
@@ -250,6 +270,7 @@ impl Exchange {
         audit?;
         trail.took("authentication", self.started.elapsed());
 
+        self.begin_first_attempt();
         let user = self.impersonate(&credential, &trail, &timeouts).await?;
         self.begin_span(&user, peer);
         self.classify(&user);
@@ -280,7 +301,7 @@ impl Exchange {
         }
 
         // Boxed, because this future is large and would be copied several times.
-        let dispatch = Box::pin(self.dispatch(user, peer, body, timeouts));
+        let dispatch = Box::pin(self.dispatch_consistently(user, peer, body, timeouts));
         // The backends of proxied requests have their own timeouts.
         let result = if is_proxied {
             dispatch.await
@@ -300,6 +321,7 @@ impl Exchange {
         match stop {
             Stop::Error(error) => Err(*error),
             Stop::Throttled(rejected) => Ok(self.throttled_response(rejected)),
+            Stop::Outdated => Err(outdated()),
         }
     }
 

@@ -34,7 +34,7 @@ impl Exchange {
             at: self.started,
             long_running: is_long_running(&self.info),
         };
-        self.server.audit.begin(received).await
+        self.server.audit.begin_annotated(received, &self.token_annotations).await
     }
 
     /// Decides whether the request is traced. Its span has the name and the attributes of kube-apiserver's.
