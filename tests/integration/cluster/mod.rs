@@ -9,6 +9,7 @@ mod connection_faults;
 mod contention;
 mod drills;
 mod failover;
+mod lagging;
 mod members;
 mod partial;
 mod performance;

@@ -1,0 +1,24 @@
+//! A part of the matrix in `tests/lagging`. The long job `lagging` runs all of it.
+
+use std::process::Command;
+
+use crate::support::{KONTIKI, repository};
+
+#[test]
+fn lagging_follower_answers_as_the_leader_does() {
+    let changes = ["field-added", "webhook-deleted", "param-default-added", "binding-deleted", "api-service-added"];
+    let checks = ["coverage", "barriers", "growing-schema", "no-quorum"];
+    let script = repository().join("tests/lagging/run");
+
+    let output = Command::new("python3")
+        .arg("-B")
+        .arg(script)
+        .arg(KONTIKI)
+        .args(changes)
+        .args(checks)
+        .output()
+        .expect("python3");
+
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}");
+}
