@@ -3,11 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
+use kontiki_api::codec::decode::matches_ignoring_case;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{File, Kind};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// The parsed admission configuration file. The default configures no plugin.
 pub struct Configuration {
@@ -74,6 +75,11 @@ impl Configuration {
         self.plugins.iter().map(|plugin| plugin.name.as_str())
     }
 
+    /// Drops the configuration of disabled plugins. Like kube-apiserver, we neither open nor check their files.
+    pub fn retain(&mut self, is_enabled: impl Fn(&str) -> bool) {
+        self.plugins.retain(|plugin| is_enabled(&plugin.name));
+    }
+
     /// Decodes the configuration of a plugin. Returns `None` if it has none.
     pub fn decode<T: DeserializeOwned>(&self, plugin: &str, kind: Kind) -> Result<Option<T>, ConfigError> {
         self.untyped(plugin)?.map(|(file, value)| file.typed(value, kind)).transpose()
@@ -96,6 +102,32 @@ impl Configuration {
     /// Creates an error about the configuration of a plugin.
     pub fn error(&self, plugin: &str, problem: impl std::fmt::Display) -> ConfigError {
         self.file.error(format!("{plugin}: {problem}"))
+    }
+}
+
+/// The unread fields of a configuration without a `kind`. Unlike in other files, kube-apiserver ignores the case of these
+/// field names, and accepts unknown fields.
+pub struct LenientFields(Map<String, Value>);
+
+impl LenientFields {
+    pub fn of(value: Value) -> Result<LenientFields, String> {
+        match value {
+            Value::Object(fields) => Ok(LenientFields(fields)),
+            Value::Null => Ok(LenientFields(Map::new())),
+            _ => Err("expected keys and values".into()),
+        }
+    }
+
+    /// Removes a field and returns its value, or null if it is missing.
+    pub fn take(&mut self, name: &str) -> Value {
+        let key = self.0.keys().rfind(|key| matches_ignoring_case(key, name)).cloned();
+        key.and_then(|key| self.0.remove(&key)).unwrap_or_default()
+    }
+
+    pub fn warn_about_rest(self, plugin: &str) {
+        for field in self.0.keys() {
+            tracing::warn!("{plugin}: unknown configuration field {field} has no effect");
+        }
     }
 }
 

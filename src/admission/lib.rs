@@ -157,7 +157,7 @@ impl<'a> Admission<'a> {
 }
 
 /// A plugin: selects writes, and modifies or validates their objects. To request external calls, it returns
-/// [`Undecided`].
+/// [`Undecided`]. For a deletion, the object is null.
 struct Plugin<E = ApiError> {
     handles: fn(&Admission<'_>) -> bool,
     mutate: fn(&mut Admission<'_>, &mut Value) -> Result<(), E>,
@@ -188,12 +188,8 @@ impl Step for Plugin {
         admission.operation != Operation::Connect && (self.handles)(admission)
     }
 
-    /// Deletions have no object to modify.
     fn mutate(&self, admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
-        match admission.operation {
-            Operation::Delete => Ok(()),
-            _ => Ok((self.mutate)(admission, object)?),
-        }
+        Ok((self.mutate)(admission, object)?)
     }
 
     fn validate(&self, admission: &mut Admission<'_>, object: &Value) -> Decided<()> {

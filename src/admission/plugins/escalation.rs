@@ -11,10 +11,10 @@ use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::escalation::{missing, quoted};
 use kontiki_auth::rbac::{Role, Rule};
 use kontiki_auth::{Decision, MASTERS, administration};
-use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::stored;
 use crate::{Admission, Operation, Plugin, admitted};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -66,9 +66,12 @@ fn check_administration(admission: &mut Admission<'_>, object: &mut Value) -> Re
     }
 
     let rules = match object.at(&["roleRef"]) {
-        // A missing role grants nothing. `check_escalation` decides whether the user may bind it.
-        Some(_) => role_ref(object).and_then(|role| rules_of_referenced_role(admission, role)).unwrap_or_default(),
-        None => rules_of_role(object),
+        // A missing or invalid role grants nothing. `check_escalation` decides whether the user may bind it.
+        Some(_) => match role_ref(object) {
+            Ok(role) => rules_of_referenced_role(admission, role)?.unwrap_or_default(),
+            Err(_) => Vec::new(),
+        },
+        None => rules_of_role(object)?,
     };
     if !rules.iter().any(administration::is_named_by) {
         return Ok(());
@@ -92,14 +95,16 @@ fn check_escalation(admission: &mut Admission<'_>, object: &mut Value) -> Result
         if changes_only_gc_fields(admission, object)? || is_authorized(admission, "bind", role) {
             return Ok(());
         }
-        return require_held(admission, object, &rules_of_referenced_role(admission, role)?);
+        // Upstream names the resource of the request, not that of the role.
+        let not_found = || ApiError::not_found(GROUP, &resource.plural, role.name);
+        return require_held(admission, object, &rules_of_referenced_role(admission, role)?.ok_or_else(not_found)?);
     }
 
     let role = RoleRef { resource: &resource.plural, name: admission.request.name() };
     if is_authorized(admission, "escalate", role) || changes_only_gc_fields(admission, object)? {
         return Ok(());
     }
-    require_held(admission, object, &rules_of_role(object))?;
+    require_held(admission, object, &rules_of_role(object)?)?;
 
     // An aggregated role gets the rules of all roles that its selectors match, including future ones, and can't be
     // narrowed.
@@ -154,21 +159,23 @@ pub(super) fn changes_only_gc_fields(admission: &Admission<'_>, object: &Value) 
     Ok(without_gc_fields(object) == without_gc_fields(old))
 }
 
-fn rules_of_referenced_role(admission: &Admission<'_>, RoleRef { resource, name }: RoleRef<'_>) -> Result<Vec<Rule>> {
+/// The rules of a stored role, or `None` if the role doesn't exist.
+fn rules_of_referenced_role(
+    admission: &Admission<'_>,
+    RoleRef { resource, name }: RoleRef<'_>,
+) -> Result<Option<Vec<Rule>>> {
     let key = match resource {
         "roles" => format!("roles.{GROUP}/{}/{name}", admission.request.namespace()),
         _ => format!("clusterroles.{GROUP}/{name}"),
     };
-    match admission.view.get(&key) {
-        Some(record) => Ok(rules_of_role(&decode_stored(record)?)),
-        // Upstream names the resource of the request, not that of the role.
-        None => Err(ApiError::not_found(GROUP, &admission.request.resource.plural, name)),
-    }
+    Ok(stored::get::<Role>(admission.view, &key)?.map(|role| role.rules))
 }
 
-/// The rules of a role. An invalid role has none here; validation reports the error.
-fn rules_of_role(role: &Value) -> Vec<Rule> {
-    Role::deserialize(role).map(|role| role.rules).unwrap_or_default()
+/// The rules of the role that is being written.
+fn rules_of_role(role: &Value) -> Result<Vec<Rule>> {
+    let role =
+        Role::deserialize(role).map_err(|error| ApiError::internal(format!("the role can't be decoded: {error}")))?;
+    Ok(role.rules)
 }
 
 /// Rejects the write if the user doesn't hold all of these rules.

@@ -2,6 +2,7 @@
 //! the store.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use kontiki_api::error::{ApiError, Result};
@@ -12,6 +13,7 @@ use kontiki_base::config::file::Kind;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use crate::configuration::Configuration;
 use crate::{Admission, Operation, Plugin, unchanged};
@@ -20,13 +22,19 @@ pub(super) const NAME: &str = "EventRateLimit";
 const KIND: Kind = (&["eventratelimit.admission.k8s.io/v1alpha1"], "Configuration");
 const DEFAULT_CACHE_SIZE: usize = 4096;
 
-pub(super) const PLUGIN: Plugin = Plugin {
-    handles: |admission| admission.operation != Operation::Delete && admission.table() == "events",
-    mutate: unchanged,
-    validate: |admission, event| {
-        if admission.request.is_dry_run { Ok(()) } else { admission.plugins().event_limits.take(admission, event) }
-    },
-};
+pub(super) const PLUGIN: Plugin = Plugin { handles, mutate: unchanged, validate };
+
+/// As in kube-apiserver, writes through the `events.k8s.io` API aren't limited.
+fn handles(admission: &Admission<'_>) -> bool {
+    let is_core_event = admission.table() == "events" && admission.request.info.group.is_empty();
+    is_core_event && admission.operation != Operation::Delete && !admission.request.is_dry_run
+}
+
+/// Admission is repeated after webhook calls and conflicts, but a request takes only one token.
+fn validate(admission: &mut Admission<'_>, event: &Value) -> Result<()> {
+    let take = || admission.plugins().event_limits.take(admission, event);
+    Arc::unwrap_or_clone(admission.request.calls.once(Sha256::digest(NAME).into(), take))
+}
 
 /// The key of a rate limit: requests with the same key share a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
@@ -105,7 +113,7 @@ impl EventLimits {
                 Scope::SourceAndObject => source_and_object(event),
             };
             if !buckets.lock().take(&key, limit, now) {
-                reached.push(format!("Too many requests: limit reached on type {:?} for key {key}", limit.scope));
+                reached.push(format!("limit reached on type {:?} for key {key}", limit.scope));
             }
         }
         match reached.as_slice() {

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::configuration::Configuration;
+use crate::configuration::{Configuration, LenientFields};
 use crate::{Admission, Operation, Plugin, unchanged};
 
 pub(super) const NAME: &str = "ImagePolicyWebhook";
@@ -128,11 +128,12 @@ impl ImagePolicy {
     pub(super) fn read(configuration: &Configuration) -> Result<Arc<ImagePolicy>, ConfigError> {
         let error = |problem: String| configuration.error(NAME, problem);
         let (_, content) = configuration.untyped(NAME)?.ok_or_else(|| error("no config specified".into()))?;
-        let mut outer = Settings::of(content);
-        let mut settings = Settings::of(outer.take("imagePolicy"));
-        let allow_ttl = settings.duration("allowTTL", Duration::from_secs, 300, 1800).map_err(error)?;
-        let deny_ttl = settings.duration("denyTTL", Duration::from_secs, 30, 1800).map_err(error)?;
-        let retry_delay = settings.duration("retryBackoff", Duration::from_millis, 500, 300_000).map_err(error)?;
+        let mut outer = LenientFields::of(content).map_err(error)?;
+        let mut settings = LenientFields::of(outer.take("imagePolicy")).map_err(error)?;
+        let allow_ttl = duration(&mut settings, "allowTTL", Duration::from_secs, 300, 1800).map_err(error)?;
+        let deny_ttl = duration(&mut settings, "denyTTL", Duration::from_secs, 30, 1800).map_err(error)?;
+        let retry_delay =
+            duration(&mut settings, "retryBackoff", Duration::from_millis, 500, 300_000).map_err(error)?;
         let allows_on_failure = match settings.take("defaultAllow") {
             Value::Null => false,
             value => value.as_bool().ok_or_else(|| error("defaultAllow: expected true or false".into()))?,
@@ -140,9 +141,8 @@ impl ImagePolicy {
         let path = settings.take("kubeConfigFile");
         let path = path.as_str().filter(|path| !path.is_empty());
         let path = path.ok_or_else(|| error("imagePolicy.kubeConfigFile must name a file".into()))?;
-        for field in outer.0.keys().chain(settings.0.keys()) {
-            tracing::warn!("{NAME}: unknown configuration field {field} has no effect");
-        }
+        outer.warn_about_rest(NAME);
+        settings.warn_about_rest(NAME);
 
         let kubeconfig = Kubeconfig::read(Path::new(path)).map_err(|why| error(why.to_string()))?;
         // As in kube-apiserver, egress selection doesn't apply to this webhook.
@@ -176,8 +176,14 @@ impl ImagePolicy {
             "spec": spec,
             "status": {"allowed": false},
         });
-        let review = self.webhook.send_review(REVIEW, review.to_string().into(), TIMEOUT, ATTEMPTS, trace).await;
-        let review = review.map_err(|error| error.message)?;
+        let review = self.webhook.send_review(REVIEW, format!("{review}\n").into(), TIMEOUT, ATTEMPTS, trace).await;
+        let review = match review {
+            // A limit that kube-apiserver lacks must not admit a pod through `defaultAllow`.
+            Err(error) if error.is_own_limit() => {
+                return Ok((Status { reason: Some(error.message), ..Status::default() }, Duration::ZERO));
+            }
+            review => review.map_err(|error| error.message)?,
+        };
         let status = Option::<Status>::deserialize(&review["status"]);
         let status = status.map_err(|why| format!("the status of the ImageReview is invalid: {why}"))?;
         let status = status.unwrap_or_default();
@@ -190,29 +196,19 @@ impl ImagePolicy {
     }
 }
 
-/// The configuration fields that haven't been read yet. Unlike in other files, kube-apiserver matches these field names
-/// case-insensitively, and accepts unknown fields.
-struct Settings(Map<String, Value>);
-
-impl Settings {
-    fn of(value: Value) -> Settings {
-        Settings(if let Value::Object(fields) = value { fields } else { Map::new() })
-    }
-
-    /// Removes a field and returns its value, or null if it is missing.
-    fn take(&mut self, name: &str) -> Value {
-        let key = self.0.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
-        key.and_then(|key| self.0.remove(&key)).unwrap_or_default()
-    }
-
-    /// Reads a duration, given in `unit`s like `default` and `max`. 0 selects the default, and -1 means zero.
-    fn duration(&mut self, name: &str, unit: fn(u64) -> Duration, default: u64, max: u64) -> Result<Duration, String> {
-        let value = self.take(name);
-        match value.as_u64() {
-            Some(count) if (1..=max).contains(&count) => Ok(unit(count)),
-            _ if value.is_null() || value == 0 => Ok(unit(default)),
-            _ if value == -1 => Ok(Duration::ZERO),
-            _ => Err(format!("{name}: expected a number from 1 to {max}, or -1 for none, not {value}")),
-        }
+/// Reads a duration, given in `unit`s like `default` and `max`. 0 selects the default, and -1 means zero.
+fn duration(
+    settings: &mut LenientFields,
+    name: &str,
+    unit: fn(u64) -> Duration,
+    default: u64,
+    max: u64,
+) -> Result<Duration, String> {
+    let value = settings.take(name);
+    match value.as_u64() {
+        Some(count) if (1..=max).contains(&count) => Ok(unit(count)),
+        _ if value.is_null() || value == 0 => Ok(unit(default)),
+        _ if value == -1 => Ok(Duration::ZERO),
+        _ => Err(format!("{name}: expected a number from 1 to {max}, or -1 for none, not {value}")),
     }
 }

@@ -13,6 +13,7 @@ use kontiki_storage::View;
 use kontiki_store::TOO_LARGE;
 use serde_json::Value;
 
+use super::stored;
 use crate::{Admission, Operation, Plugin};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
@@ -36,9 +37,8 @@ fn handles(admission: &Admission<'_>) -> bool {
 }
 
 /// Decodes the limit ranges of the namespace one after the other.
-fn ranges<'v>(view: &'v View, namespace: &str) -> impl Iterator<Item = Value> + use<'v> {
-    let records = view.prefix(&format!("limitranges/{namespace}/"));
-    records.filter_map(|record| serde_json::from_slice(&record.value).ok())
+fn ranges<'v>(view: &'v View, namespace: &str) -> impl Iterator<Item = Result<Value>> + use<'v> {
+    stored::list(view, &format!("limitranges/{namespace}/"))
 }
 
 /// Rejects an object if applying the limit ranges would take too much memory or time.
@@ -63,6 +63,7 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
     }
     check_size(admission, object)?;
     for range in ranges(admission.view, admission.request.namespace()) {
+        let range = range?;
         let is_container_limit = |limit: &&Value| limit.text_at(&["type"]) == "Container";
         let limits: Vec<&Value> = range.list_at(&["spec", "limits"]).iter().filter(is_container_limit).collect();
         let mut notes = Vec::new();
@@ -102,8 +103,15 @@ fn apply_defaults(container: &mut Value, list: &str, default: &str, limits: &[&V
 
 fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let is_pod = admission.table() == "pods";
+    // A claim that is older than a limit must stay writable, for example to be bound or labeled.
+    let keeps_size = |old: &Value| amounts(&old["spec"], "requests") == amounts(&object["spec"], "requests");
+    if !is_pod && admission.old.is_some_and(keeps_size) {
+        return Ok(());
+    }
+
     check_size(admission, object)?;
     for range in ranges(admission.view, admission.request.namespace()) {
+        let range = range?;
         let mut errors = Vec::new();
         for limit in range.list_at(&["spec", "limits"]) {
             match (limit.text_at(&["type"]), is_pod) {
@@ -116,7 +124,8 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
                     }
                 }
                 ("Pod", true) => {
-                    let [requests, limits] = ["requests", "limits"].map(|list| pod_amounts(&object["spec"], list));
+                    let [requests, limits] =
+                        ["requests", "limits"].map(|list| limited_pod_amounts(&object["spec"], list));
                     check(limit, &requests, Some(&limits), &mut errors);
                 }
                 ("PersistentVolumeClaim", false) => {
@@ -136,6 +145,13 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
 pub(super) fn pod_amounts(spec: &Value, list: &str) -> Amounts {
     let mut sum = total(spec, list);
     sum.extend(amounts(spec, list).into_iter().filter(|(name, _)| fits_whole_pod(name)));
+    sum
+}
+
+/// Like [`pod_amounts`], except that upstream's LimitRanger ignores pod-level huge pages.
+fn limited_pod_amounts(spec: &Value, list: &str) -> Amounts {
+    let mut sum = total(spec, list);
+    sum.extend(amounts(spec, list).into_iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")));
     sum
 }
 

@@ -1,4 +1,6 @@
 //! The list of admission plugins, and the selection of the enabled ones.
+//!
+//! `tests/differential/plugins` compares each plugin with kube-apiserver's, and fails if a plugin has no cases.
 
 mod certificates;
 mod escalation;
@@ -19,23 +21,25 @@ mod priority;
 pub(super) mod quota;
 mod resize;
 mod storage;
+mod stored;
+mod tolerations;
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use kontiki_api::features::{Gate, Gates};
 use kontiki_base::config::ConfigError;
-use kontiki_storage::View;
-use serde::Deserialize;
+use kontiki_outgoing::external::{Decided, Undecided};
+use serde_json::Value;
 
 use super::configuration::Configuration;
 use super::metrics::Timer;
 use super::policies::{Mutations, Params, Policies, Rules, Validations};
 use super::webhooks::{Hooks, Phase};
-use super::{Plugin, Step, admitted, config, manifests, policies, unchanged, webhooks};
+use super::{Admission, Plugin, Step, admitted, config, manifests, policies, unchanged, webhooks};
 use events::EventLimits;
 use images::ImagePolicy;
-use placement::{NodeSelectors, Tolerations};
+use placement::NodeSelectors;
+use tolerations::Tolerations;
 
 pub(super) use escalation::Grants;
 
@@ -70,9 +74,9 @@ static CHAIN: &[(&str, Activation, &dyn Step)] = &[
     ("PodNodeSelector", IfEnabled, &placement::NODE_SELECTOR),
     ("Priority", ByDefault, &priority::PLUGIN),
     ("DefaultTolerationSeconds", ByDefault, &pods::TOLERATIONS),
-    ("PodTolerationRestriction", IfEnabled, &placement::TOLERATION_RESTRICTION),
+    ("PodTolerationRestriction", IfEnabled, &tolerations::RESTRICTION),
     (events::NAME, IfEnabled, &events::PLUGIN),
-    ("ExtendedResourceToleration", IfEnabled, &placement::EXTENDED_RESOURCES),
+    ("ExtendedResourceToleration", IfEnabled, &tolerations::EXTENDED_RESOURCES),
     ("DefaultStorageClass", ByDefault, &storage::DEFAULT_CLASS),
     ("StorageObjectInUseProtection", ByDefault, &storage::IN_USE_PROTECTION),
     ("PodGroupProtection", ByDefault, &pod_groups::PROTECTION),
@@ -106,11 +110,12 @@ static CHAIN: &[(&str, Activation, &dyn Step)] = &[
 
 const NOTHING: Plugin = Plugin { handles: |_| false, mutate: unchanged, validate: admitted };
 
-const DENY: Plugin = Plugin {
-    handles: |_| true,
-    mutate: |admission, object| Err(admission.forbidden(object, "admission control is denying all modifications")),
-    validate: |admission, object| Err(admission.forbidden(object, "admission control is denying all modifications")),
-};
+/// The only built-in plugin that also handles connections.
+const DENY: Plugin<Undecided> = Plugin { handles: |_| true, mutate: deny, validate: admitted };
+
+fn deny(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
+    Err(admission.forbidden(object, "admission control is denying all modifications").into())
+}
 
 const AUTO_PROVISION: &str = "NamespaceAutoProvision";
 
@@ -143,6 +148,7 @@ pub struct Plugins {
     event_limits: EventLimits,
     images: Option<Arc<ImagePolicy>>,
     limited: quota::Limited,
+    aggregated_discovery: OnceLock<owners::AggregatedDiscovery>,
     pub(super) mutating_policies: Policies<Mutations>,
     pub(super) validating_policies: Policies<Validations>,
     /// The parameters of both kinds of policies.
@@ -162,7 +168,7 @@ impl Plugins {
     pub fn under(config: &config::Admission, gates: Gates) -> Result<Plugins, ConfigError> {
         let names = enabled(config)?;
         let is_enabled = |name: &str| names.contains(&name);
-        let configuration = match &config.configuration_file {
+        let mut configuration = match &config.configuration_file {
             Some(path) => Configuration::read(path)?,
             None => Configuration::default(),
         };
@@ -175,6 +181,7 @@ impl Plugins {
                 return Err(configuration.error(plugin, "this plugin can't be configured"));
             }
         }
+        configuration.retain(is_enabled);
 
         // A plugin that doesn't run loads no manifests.
         let manifest_gates = |name: &str| is_enabled(name).then_some(gates);
@@ -185,7 +192,7 @@ impl Plugins {
                 .filter(|(name, activation, _)| *activation == Always || is_enabled(name))
                 .map(|&(name, _, plugin)| (Timer::new(name), plugin))
                 .collect(),
-            configured: configuration.names().filter(|name| is_enabled(name)).map(str::to_owned).collect(),
+            configured: configuration.names().map(str::to_owned).collect(),
             timer: Timer::new(""),
             provisions_namespaces: is_enabled(AUTO_PROVISION),
             enforces_pod_security: is_enabled("PodSecurity"),
@@ -199,6 +206,7 @@ impl Plugins {
             },
             images: is_enabled(images::NAME).then(|| ImagePolicy::read(&configuration)).transpose()?,
             limited: quota::Limited::read(&configuration)?,
+            aggregated_discovery: OnceLock::new(),
             mutating_policies: Policies::configured(&configuration, manifest_gates(Mutations::PLUGIN))?,
             validating_policies: Policies::configured(&configuration, manifest_gates(Validations::PLUGIN))?,
             params: Params::default(),
@@ -257,31 +265,6 @@ fn enabled(config: &config::Admission) -> Result<Vec<&'static str>, ConfigError>
     Ok(selectable().filter(is_enabled).map(|(name, ..)| *name).collect())
 }
 
-/// The name of the newest object with one of these annotations set to `true`. Among objects created in the same second,
-/// the first by name is chosen.
-fn newest_annotated(view: &View, prefix: &str, annotations: &[&str]) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Object {
-        metadata: Metadata,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Metadata {
-        name: String,
-        creation_timestamp: String,
-        #[serde(default)]
-        annotations: HashMap<String, String>,
-    }
-    let all = view.prefix(prefix).filter_map(|record| serde_json::from_slice::<Object>(&record.value).ok());
-    let is_marked = |meta: &Metadata| {
-        annotations.iter().any(|annotation| meta.annotations.get(*annotation).is_some_and(|value| value == "true"))
-    };
-    let marked = all.map(|object| object.metadata).filter(is_marked);
-    let newest =
-        marked.min_by(|a, b| b.creation_timestamp.cmp(&a.creation_timestamp).then_with(|| a.name.cmp(&b.name)));
-    newest.map(|meta| meta.name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -310,6 +293,36 @@ mod tests {
         ] {
             let error = names(enable, disable).unwrap_err();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn configuration_mistakes_are_errors_only_if_the_plugin_is_enabled() {
+        let tolerations = "apiVersion: podtolerationrestriction.admission.k8s.io/v1alpha1, kind: Configuration";
+        let quota = "apiVersion: apiserver.config.k8s.io/v1, kind: ResourceQuotaConfiguration";
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("admission.yaml");
+        for (plugin, fields, expected) in [
+            ("PodTolerationRestriction", format!("{tolerations}, whitelist: [{{key: 1}}]"), "whitelist[0]"),
+            ("PodTolerationRestriction", format!("{tolerations}, default: [{{value: a}}]"), "default[0].operator"),
+            ("ResourceQuota", format!("{quota}, limitedResources: [{{resource: ''}}]"), "resource: Required"),
+            (
+                "ResourceQuota",
+                format!("{quota}, limitedResources: [{{resource: pods, matchScopes: [{{scope: a}}]}}]"),
+                "unknown field",
+            ),
+            ("PodNodeSelector", "podNodeSelectorPluginConfig: {a: b}".to_owned(), "invalid selector"),
+        ] {
+            let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: AdmissionConfiguration";
+            std::fs::write(&path, format!("{head}\nplugins: [{{name: {plugin}, configuration: {{{fields}}}}}]"))
+                .unwrap();
+            let error = |enable, disable| {
+                let config = config::Admission { enable, disable, configuration_file: Some(path.clone()) };
+                Plugins::new(&config).err().map(|error| error.to_string())
+            };
+            let message = error(vec![plugin.to_owned()], Vec::new()).unwrap_or_default();
+            assert!(message.contains(expected), "{fields}: {message}");
+            assert_eq!(error(Vec::new(), vec![plugin.to_owned()]), None);
         }
     }
 

@@ -4,16 +4,26 @@
 use std::sync::Arc;
 
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::field::{Errors, Path};
+use kontiki_api::kinds::names;
 use kontiki_storage::Record;
 use kontiki_store::internal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::stored;
 use crate::{Admission, Operation, Plugin, admitted, unchanged};
 
 /// Rejects new objects in missing or terminating namespaces, and the deletion of namespaces that the cluster needs.
-pub(super) const LIFECYCLE: Plugin =
-    Plugin { handles: is_lifecycle_write, mutate: check_phase, validate: check_deletion };
+/// Unlike upstream, it allows updates in a missing namespace, so that the finalizers of leftover objects can be removed.
+pub(super) const LIFECYCLE: Plugin = Plugin {
+    handles: is_lifecycle_write,
+    mutate: |admission, object| match admission.operation {
+        Operation::Delete => check_deletion(admission),
+        _ => check_phase(admission, object),
+    },
+    validate: admitted,
+};
 
 /// Rejects all writes in missing namespaces.
 pub(super) const EXISTS: Plugin = Plugin {
@@ -78,8 +88,7 @@ struct Status<'a> {
 /// Rejects a new object if its namespace is missing or terminating.
 fn check_phase(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
     let Some(record) = admission.namespace()? else { return Ok(()) };
-    let found: Namespace<'_> = serde_json::from_slice(&record.value)
-        .map_err(|error| ApiError::internal(format!("the stored {}: {error}", record.key)))?;
+    let found: Namespace<'_> = stored::decode(record)?;
     if found.status.phase == "Terminating" {
         let namespace = admission.request.namespace();
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
@@ -90,18 +99,25 @@ fn check_phase(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> 
     Ok(())
 }
 
-fn check_deletion(admission: &mut Admission<'_>, _: &Value) -> Result<()> {
+fn check_deletion(admission: &Admission<'_>) -> Result<()> {
     let name = admission.request.name();
-    if admission.operation == Operation::Delete && PROTECTED_NAMESPACES.contains(&name) {
+    if PROTECTED_NAMESPACES.contains(&name) {
         return Err(ApiError::forbidden("", "namespaces", name, "this namespace may not be deleted"));
     }
     Ok(())
 }
 
-fn provision(admission: &mut Admission<'_>, _: &mut Value) -> Result<()> {
-    if admission.provisions() && admission.namespace()?.is_none() {
-        let namespace =
-            json!({"kind": "Namespace", "apiVersion": "v1", "metadata": {"name": admission.request.namespace()}});
+fn provision(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
+    // In the second pass, the transaction already creates the namespace.
+    if admission.provisions() && !admission.reinvocation.is_second_pass && admission.namespace()?.is_none() {
+        let name = admission.request.namespace();
+        let mut errors = Errors::default();
+        names::invalid_each(&mut errors, &Path::new("metadata").child("name"), name, names::dns_label(name));
+        if !errors.is_empty() {
+            return Err(admission.forbidden(object, ApiError::invalid("", "Namespace", name, &errors).message));
+        }
+
+        let namespace = json!({"kind": "Namespace", "apiVersion": "v1", "metadata": {"name": name}});
         let creation = internal::create(admission.request.registry, namespace, internal::MANAGER)?;
         admission.effects.conditions.extend(creation.conditions);
         admission.effects.writes.extend(creation.writes);

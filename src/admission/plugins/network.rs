@@ -1,11 +1,13 @@
 //! DefaultIngressClass assigns the default class to new Ingresses without one. DenyServiceExternalIPs rejects new
 //! `externalIPs` in Services.
 
+use std::collections::HashSet;
+
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-use super::newest_annotated;
+use super::stored::newest_annotated;
 use crate::{Admission, Operation, Plugin, admitted, unchanged};
 
 pub(super) const DEFAULT_INGRESS_CLASS: Plugin = Plugin {
@@ -29,7 +31,7 @@ fn set_class(admission: &mut Admission<'_>, ingress: &mut Value) -> Result<()> {
         return Ok(());
     }
     let default_annotations = ["ingressclass.kubernetes.io/is-default-class"];
-    if let Some(class) = newest_annotated(admission.view, "ingressclasses.networking.k8s.io/", &default_annotations) {
+    if let Some(class) = newest_annotated(admission.view, "ingressclasses.networking.k8s.io/", &default_annotations)? {
         ingress.set(&["spec", "ingressClassName"], class);
     }
     Ok(())
@@ -39,7 +41,7 @@ fn deny_external_addresses(admission: &mut Admission<'_>, service: &Value) -> Re
     fn addresses(service: &Value) -> &[Value] {
         service.list_at(&["spec", "externalIPs"])
     }
-    let old_addresses = admission.old.map(addresses).unwrap_or_default();
+    let old_addresses: HashSet<&Value> = admission.old.into_iter().flat_map(addresses).collect();
     if addresses(service).iter().all(|address| old_addresses.contains(address)) {
         Ok(())
     } else {

@@ -13,23 +13,20 @@ use kontiki_api::kinds::core::pods::references::{first_reference, volume_claims}
 use kontiki_api::kinds::diff::unified;
 use kontiki_api::object::Fields;
 use kontiki_auth::Decision;
-use kontiki_auth::authorize::ResourceOrPath;
+use kontiki_auth::authorize::{Attributes, ResourceOrPath};
 use kontiki_auth::nodes::node_of;
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use super::node_certificates;
-use crate::{Admission, Operation, Plugin};
+use crate::{Admission, Operation, Plugin, admitted};
 
-/// Deletions are only checked by `validate`, all other operations only by `mutate`.
+/// It runs in the mutating phase, so it checks what the node sent, and not what webhooks add.
 pub(super) const PLUGIN: Plugin = Plugin {
     handles: |admission| node_of(admission.request.user).is_some(),
     mutate: |admission, object| check(admission, object),
-    validate: |admission, object| match admission.operation {
-        Operation::Delete => check(admission, object),
-        _ => Ok(()),
-    },
+    validate: admitted,
 };
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -333,7 +330,8 @@ impl NodeWrite<'_> {
             namespace: request.namespace(),
             name: request.name(),
         };
-        match request.authorize_user("request-serviceaccounts-token-audience", target) {
+        let attributes = Attributes::new(request.user, "request-serviceaccounts-token-audience", target);
+        match request.authorize(&Attributes { version: "v1", ..attributes }) {
             Decision::Allow(_) => Ok(()),
             Decision::Deny(_) => reject(format!(
                 "audience {} not found in pod spec volume, {} is not authorized to request tokens for this audience",
@@ -418,6 +416,7 @@ fn is_empty(value: &Value) -> bool {
 }
 
 /// Reads an object. `namespace` is empty for cluster-scoped objects. Returns `None` if it is missing or can't be decoded.
+/// Either way, the object gives the node no permission.
 pub(super) fn find(view: &View, table: &str, namespace: &str, name: &str) -> Option<Value> {
     let key = match namespace {
         "" => format!("{table}/{name}"),

@@ -1,29 +1,24 @@
-//! Plugins that control on which nodes pods can run: PodNodeSelector, PodTolerationRestriction,
-//! ExtendedResourceToleration and LimitPodHardAntiAffinityTopology.
+//! Plugins that control on which nodes pods can run: PodNodeSelector and LimitPodHardAntiAffinityTopology.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kontiki_api::error::{ApiError, Result};
-use kontiki_api::kinds::core::pods::resources::qos_class_with;
 use kontiki_api::kinds::names;
-use kontiki_api::kinds::quantity::is_extended;
 use kontiki_api::object::Fields;
 use kontiki_base::config::ConfigError;
-use kontiki_base::config::file::Kind;
+use kontiki_base::config::fields::decode;
 use kontiki_store::decode_stored;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::pods::{covers, merged};
-use crate::configuration::Configuration;
-use crate::{Admission, Operation, Plugin, admitted, unchanged};
+use crate::configuration::{Configuration, LenientFields};
+use crate::{Admission, Operation, Plugin, unchanged};
 
-fn writes_pod(admission: &Admission<'_>) -> bool {
+pub(super) fn writes_pod(admission: &Admission<'_>) -> bool {
     admission.operation != Operation::Delete && admission.is_main_resource("pods")
 }
 
 /// The value of an annotation of the namespace, or `None` if it isn't set.
-fn namespace_annotation(admission: &Admission<'_>, name: &str) -> Result<Option<String>> {
+pub(super) fn namespace_annotation(admission: &Admission<'_>, name: &str) -> Result<Option<String>> {
     let namespace = admission.namespace()?.map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
     Ok(namespace.at(&["metadata", "annotations", name]).and_then(Value::as_str).map(str::to_owned))
 }
@@ -33,7 +28,7 @@ fn forbidden(pod: &Value, why: &str) -> ApiError {
 }
 
 /// Creates an error without a reason, like upstream.
-fn internal_error(message: impl Into<String>) -> ApiError {
+pub(super) fn internal_error(message: impl Into<String>) -> ApiError {
     ApiError::new(500, "", message)
 }
 
@@ -59,19 +54,17 @@ pub struct NodeSelectors {
 
 impl NodeSelectors {
     pub fn read(configuration: &Configuration) -> std::result::Result<NodeSelectors, ConfigError> {
-        #[derive(Deserialize)]
-        #[serde(deny_unknown_fields, rename_all = "camelCase")]
-        struct File {
-            #[serde(default)]
-            pod_node_selector_plugin_config: BTreeMap<String, String>,
-        }
-        // This configuration has no `apiVersion` or `kind`.
-        let kind: Kind = (&[""], "");
-        let found = configuration.decode::<File>(NODE_SELECTOR_NAME, kind)?;
+        let error = |problem: String| configuration.error(NODE_SELECTOR_NAME, problem);
+        let Some((_, content)) = configuration.untyped(NODE_SELECTOR_NAME)? else {
+            return Ok(NodeSelectors::default());
+        };
+        let mut fields = LenientFields::of(content).map_err(error)?;
+        let selectors: BTreeMap<String, String> = decode(fields.take("podNodeSelectorPluginConfig")).map_err(error)?;
+        fields.warn_about_rest(NODE_SELECTOR_NAME);
+
         let mut allowed = BTreeMap::new();
-        for (namespace, selector) in found.map(|file| file.pod_node_selector_plugin_config).unwrap_or_default() {
-            let labels = labels(&selector).map_err(|error| configuration.error(NODE_SELECTOR_NAME, error))?;
-            allowed.insert(namespace, labels);
+        for (namespace, selector) in selectors {
+            allowed.insert(namespace, labels(&selector).map_err(error)?);
         }
         Ok(NodeSelectors { default: allowed.remove("clusterDefaultNodeSelector").unwrap_or_default(), allowed })
     }
@@ -129,94 +122,6 @@ fn check_node_selector(admission: &mut Admission<'_>, pod: &Value) -> Result<()>
     }
 }
 
-/// PodTolerationRestriction: adds the namespace's default tolerations to pods, and restricts which ones they may have.
-pub(super) const TOLERATION_RESTRICTION: Plugin =
-    Plugin { handles: writes_pod, mutate: add_tolerations, validate: check_tolerations };
-
-const TOLERATIONS_NAME: &str = "PodTolerationRestriction";
-const TOLERATIONS: [&str; 2] = ["spec", "tolerations"];
-
-/// Default and allowed tolerations for namespaces that don't define their own.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Tolerations {
-    default: Vec<Value>,
-    whitelist: Vec<Value>,
-}
-
-impl Tolerations {
-    pub fn read(configuration: &Configuration) -> std::result::Result<Tolerations, ConfigError> {
-        let kind: Kind = (&["podtolerationrestriction.admission.k8s.io/v1alpha1"], "Configuration");
-        Ok(configuration.decode(TOLERATIONS_NAME, kind)?.unwrap_or_default())
-    }
-}
-
-/// Decodes the tolerations in an annotation of the namespace.
-fn annotated_tolerations(admission: &Admission<'_>, name: &str) -> Result<Option<Vec<Value>>> {
-    let text = namespace_annotation(admission, &format!("scheduler.alpha.kubernetes.io/{name}"))?;
-    let read = |text: String| match text.as_str() {
-        "" => Ok(Vec::new()),
-        text => serde_json::from_str(text).map_err(|error| internal_error(error.to_string())),
-    };
-    text.map(read).transpose()
-}
-
-fn add_tolerations(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
-    let mut added = match admission.operation {
-        Operation::Create => annotated_tolerations(admission, "defaultTolerations")?
-            .unwrap_or_else(|| admission.plugins().tolerations.default.clone()),
-        _ => Vec::new(),
-    };
-    if qos_class_with(&pod["spec"], admission.request.services.gates) != "BestEffort" {
-        let key = "node.kubernetes.io/memory-pressure";
-        added.push(json!({"key": key, "operator": "Exists", "effect": "NoSchedule"}));
-    }
-    if !added.is_empty() {
-        let all = [pod.list_at(&TOLERATIONS), &added].concat();
-        pod.set(&TOLERATIONS, merged(&all));
-    }
-    check_tolerations(admission, pod)
-}
-
-fn check_tolerations(admission: &mut Admission<'_>, pod: &Value) -> Result<()> {
-    let namespace_whitelist = annotated_tolerations(admission, "tolerationsWhitelist")?;
-    let (allowed, source) = match &namespace_whitelist {
-        Some(allowed) => (allowed, "namespace"),
-        None => (&admission.plugins().tolerations.whitelist, "cluster"),
-    };
-    let is_allowed = |toleration: &Value| allowed.iter().any(|allowed| covers(allowed, toleration));
-    if allowed.is_empty() || pod.list_at(&TOLERATIONS).iter().all(is_allowed) {
-        return Ok(());
-    }
-    Err(internal_error(format!(
-        "pod tolerations (possibly merged with namespace default tolerations) conflict with its {source} whitelist"
-    )))
-}
-
-/// Nodes with devices are tainted with the names of their extended resources, so that only pods that request these
-/// devices run there. This plugin adds the tolerations.
-pub(super) const EXTENDED_RESOURCES: Plugin = Plugin {
-    handles: writes_pod,
-    mutate: |_, pod| {
-        tolerate_devices(pod);
-        Ok(())
-    },
-    validate: admitted,
-};
-
-fn tolerate_devices(pod: &mut Value) {
-    let containers = ["containers", "initContainers"].iter().flat_map(|list| pod.list_at(&["spec", list]));
-    let requests = containers.filter_map(|container| container.map_at(&["resources", "requests"])).flatten();
-    let devices: BTreeSet<String> = requests.map(|(name, _)| name.clone()).filter(|name| is_extended(name)).collect();
-    let tolerations = devices.into_iter().map(|key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"}));
-    let existing = pod.list_at(&TOLERATIONS);
-    let missing: Vec<Value> = tolerations.filter(|toleration| !existing.contains(toleration)).collect();
-    if !missing.is_empty() {
-        let all = [existing, &missing].concat();
-        pod.set(&TOLERATIONS, all);
-    }
-}
-
 pub(super) const HARD_ANTI_AFFINITY: Plugin =
     Plugin { handles: writes_pod, mutate: unchanged, validate: |_, pod| check_anti_affinity(pod) };
 
@@ -239,6 +144,8 @@ fn check_anti_affinity(pod: &Value) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -247,17 +154,6 @@ mod tests {
         assert_eq!(labels("a=b, c = d").unwrap(), [("a", "b"), ("c", "d")].map(|(k, v)| (k.into(), v.into())).into());
         for wrong in ["a", "a=b=c", "a=b,", "a b=c"] {
             assert!(labels(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn pods_tolerate_the_taints_of_their_devices() {
-        let requests = json!({"cpu": "1", "example.com/gpu": "1"});
-        let mut pod = json!({"spec": {"containers": [{"resources": {"requests": requests}}]}});
-        let expected = json!([{"key": "example.com/gpu", "operator": "Exists", "effect": "NoSchedule"}]);
-        for _ in 0..2 {
-            tolerate_devices(&mut pod);
-            assert_eq!(pod["spec"]["tolerations"], expected);
         }
     }
 

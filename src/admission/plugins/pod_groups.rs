@@ -10,6 +10,7 @@ use kontiki_storage::Condition;
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
+use super::stored;
 use crate::{Admission, Operation, Plugin, admitted, unchanged};
 
 const GROUPS: &str = "podgroups.scheduling.k8s.io";
@@ -76,13 +77,11 @@ fn check_parallelism(admission: &mut Admission<'_>, job: &Value) -> Result<()> {
 
     let gang = match old.text_at(&["spec", "template", "spec", "schedulingGroup", "podGroupName"]) {
         "" => {
-            let mut groups = admission.view.prefix(&prefix).filter_map(|record| decode_stored(record).ok());
-            groups.find(|group| is_gang(group) && is_controlled(group))
+            let mut groups = stored::list::<Value>(admission.view, &prefix);
+            // The search also ends at an error.
+            groups.find(|group| group.iter().all(|group| is_gang(group) && is_controlled(group))).transpose()?
         }
-        name => {
-            let record = admission.view.get(&format!("{prefix}{name}"));
-            record.and_then(|record| decode_stored(record).ok()).filter(is_gang)
-        }
+        name => stored::get::<Value>(admission.view, &format!("{prefix}{name}"))?.filter(is_gang),
     };
     let Some(gang) = gang else { return Ok(()) };
     let name = go_quote(gang.text_at(&["metadata", "name"]));

@@ -1,20 +1,25 @@
 //! Pod plugins: ServiceAccount, AlwaysPullImages, DefaultTolerationSeconds, RuntimeClass and PodTopologyLabels. Their
 //! rules are implemented in `kinds::core::pods::admission`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_api::codec::partial;
-use kontiki_api::error::Result;
+use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
+use kontiki_api::field::go_quote;
 use kontiki_api::kinds::core::pods::admission as rules;
 use kontiki_api::object::Fields;
+use kontiki_api::quantity::Quantity;
 use kontiki_base::request::seed::{Purpose, generate_name};
 use kontiki_outgoing::external::{Decided, Question, Undecided};
-use kontiki_storage::{Store, View};
-use serde_json::{Map, Value, json};
+use kontiki_storage::{Condition, Store};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
+use super::stored;
+use super::tolerations::merged;
 use crate::{Admission, Operation, Plugin, admitted};
 
 /// How long a pod in a new namespace waits for the service account `default`. kube-apiserver waits about as long.
@@ -40,11 +45,17 @@ pub(super) const SERVICE_ACCOUNT: Plugin<Undecided> = Plugin {
 
 /// The service account of a pod. kube-controller-manager creates the account `default` shortly after the namespace, so
 /// a pod that comes right after its namespace waits for it.
-fn account(admission: &Admission<'_>, pod: &Value) -> Decided<Value> {
+fn account(admission: &mut Admission<'_>, pod: &Value) -> Decided<Value> {
     let namespace = admission.request.namespace();
     let name = rules::account_name(pod);
     let key = format!("serviceaccounts/{namespace}/{name}");
-    let mut account = read_object(admission.view, &key);
+    // A lagging replica must not admit a pod with the settings of an account that has changed or is gone.
+    if let Some(record) = admission.view.kept(&key) {
+        let unchanged = Condition::At(record.key().clone(), record.modified());
+        admission.add_precondition(unchanged);
+    }
+
+    let mut account = stored::get::<Value>(admission.view, &key)?;
     if account.is_none() && name == rules::DEFAULT_ACCOUNT {
         let store = admission.request.services.store.clone();
         let question = Question::new(Sha256::digest(&key).into(), wait_for_account(store, key));
@@ -54,10 +65,6 @@ fn account(admission: &Admission<'_>, pod: &Value) -> Decided<Value> {
     account.ok_or_else(|| admission.forbidden(pod, rules::account_missing(namespace, name)).into())
 }
 
-fn read_object(view: &View, key: &str) -> Option<Value> {
-    serde_json::from_slice(&view.get(key)?.value).ok()
-}
-
 /// Waits until a service account exists. Returns `None` after [`ACCOUNT_TIMEOUT`].
 async fn wait_for_account(store: Store, key: String) -> Option<Value> {
     let changes = store.news("serviceaccounts");
@@ -65,7 +72,7 @@ async fn wait_for_account(store: Store, key: String) -> Option<Value> {
         loop {
             // Subscribe before reading, so that no change is missed.
             let next = changes.next();
-            if let Some(account) = read_object(&store.view(), &key) {
+            if let Ok(Some(account)) = stored::get::<Value>(&store.view(), &key) {
                 return account;
             }
             next.await;
@@ -81,7 +88,7 @@ fn add_service_account(admission: &mut Admission<'_>, pod: &mut Value) -> Decide
     let account = account(admission, pod)?;
     let name = generate_name(rules::TOKEN_VOLUME, &mut admission.request.seed.random(Purpose::Name));
     rules::add_service_account(pod, &account, &name);
-    Ok(())
+    rules::check_service_account(pod, &account).map_err(|why| admission.forbidden(pod, why).into())
 }
 
 fn check_service_account(admission: &mut Admission<'_>, pod: &Value) -> Decided<()> {
@@ -136,22 +143,25 @@ pub(super) const TOLERATIONS: Plugin = Plugin {
 /// PodTopologyLabels: copies a node's topology labels to the binding or new pod that is assigned to the node.
 pub(super) const TOPOLOGY_LABELS: Plugin = Plugin {
     handles: |admission| {
-        let info = admission.request.info;
-        let is_binding = info.resource == "pods" && info.subresource == "binding" || info.resource == "bindings";
-        admission.is_on(Gate::PodTopologyLabelsAdmission)
-            && (is_new_pod(admission) || is_binding && admission.operation == Operation::Create)
+        let is_binding = admission.table() == "pods" && admission.request.info.subresource == "binding";
+        admission.is_on(Gate::PodTopologyLabelsAdmission) && (is_new_pod(admission) || is_binding)
     },
-    mutate: |admission, object| {
-        let binding_target = object.text_at(&["target", "name"]);
-        let node = if binding_target.is_empty() { object.text_at(&["spec", "nodeName"]) } else { binding_target };
-        let record = admission.view.get(&format!("nodes/{node}")).filter(|_| !node.is_empty());
-        if let Some(labels) = record.and_then(|record| partial::labels(std::str::from_utf8(&record.value).ok()?).ok()) {
-            rules::add_topology_labels(object, &serde_json::json!({"metadata": {"labels": Value::from_iter(labels)}}));
-        }
-        Ok(())
-    },
+    mutate: copy_topology_labels,
     validate: admitted,
 };
+
+fn copy_topology_labels(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
+    let node = match object.text_at(&["target", "kind"]) {
+        "Node" => object.text_at(&["target", "name"]),
+        _ => object.text_at(&["spec", "nodeName"]),
+    };
+    let Some(record) = admission.view.get(&format!("nodes/{node}")) else { return Ok(()) };
+    let text = String::from_utf8_lossy(&record.value);
+    let labels = partial::labels(&text)
+        .map_err(|error| ApiError::internal(format!("the stored {} can't be decoded: {}", record.key, error.0)))?;
+    rules::add_topology_labels(object, &json!({"metadata": {"labels": Value::from_iter(labels)}}));
+    Ok(())
+}
 
 /// RuntimeClass: applies the overhead, node selector and tolerations of a pod's runtime class.
 pub(super) const RUNTIME_CLASS: Plugin = Plugin { handles: is_new_pod, mutate: apply_class, validate: check_overhead };
@@ -159,24 +169,31 @@ pub(super) const RUNTIME_CLASS: Plugin = Plugin { handles: is_new_pod, mutate: a
 /// The runtime class of a pod, or `None` if the pod doesn't specify one.
 fn class(admission: &Admission<'_>, pod: &Value) -> Result<Option<Value>> {
     let Some(name) = pod.at(&["spec", "runtimeClassName"]).and_then(Value::as_str) else { return Ok(None) };
-    let record = admission.view.get(&format!("runtimeclasses.node.k8s.io/{name}"));
-    match record.and_then(|record| serde_json::from_slice(&record.value).ok()) {
+    match stored::get(admission.view, &format!("runtimeclasses.node.k8s.io/{name}"))? {
         Some(class) => Ok(Some(class)),
-        None => Err(admission.forbidden(pod, format!("pod rejected: RuntimeClass \"{name}\" not found"))),
+        None => Err(admission.forbidden(pod, format!("pod rejected: RuntimeClass {} not found", go_quote(name)))),
     }
 }
 
 const OVERHEAD: [&str; 2] = ["spec", "overhead"];
 const OVERHEAD_MISMATCH: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 
+/// Whether the pod has the overhead of its class, in any format: `1Ki` equals `1024`.
+fn has_overhead_of(pod: &Value, class: &Value) -> bool {
+    fn amounts<'o>(object: &'o Value, path: &[&str]) -> BTreeMap<&'o String, Option<Quantity>> {
+        let entries = object.map_at(path).into_iter().flatten();
+        entries.map(|(name, amount)| (name, amount.as_str().and_then(|text| Quantity::parse(text).ok()))).collect()
+    }
+    amounts(pod, &OVERHEAD) == amounts(class, &["overhead", "podFixed"])
+}
+
 fn apply_class(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
     let Some(class) = class(admission, pod)? else { return Ok(()) };
     if class.at(&["overhead"]).is_some() {
-        let fixed = class.at(&["overhead", "podFixed"]).cloned().unwrap_or_else(|| Map::new().into());
-        if pod.at(&OVERHEAD).is_some_and(|existing| *existing != fixed) {
+        if pod.map_at(&OVERHEAD).is_some_and(|overhead| !overhead.is_empty()) && !has_overhead_of(pod, &class) {
             return Err(admission.forbidden(pod, OVERHEAD_MISMATCH));
         }
-        pod.set(&OVERHEAD, fixed);
+        pod.put(&OVERHEAD, class.at(&["overhead", "podFixed"]).cloned());
     }
 
     let selector = ["spec", "nodeSelector"];
@@ -195,70 +212,23 @@ fn apply_class(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
         pod.make_map(&selector).insert(key.clone(), value.clone());
     }
 
-    let class_tolerations = class.list_at(&["scheduling", "tolerations"]);
-    if !class_tolerations.is_empty() {
-        let all = [pod.list_at(&["spec", "tolerations"]), class_tolerations].concat();
-        pod.set(&["spec", "tolerations"], merged(&all));
+    if let Some(scheduling) = class.at(&["scheduling"]) {
+        let all = [pod.list_at(&["spec", "tolerations"]), scheduling.list_at(&["tolerations"])].concat();
+        pod.put(&["spec", "tolerations"], (!all.is_empty()).then(|| merged(&all).into()));
     }
     Ok(())
 }
 
 fn check_overhead(admission: &mut Admission<'_>, pod: &Value) -> Result<()> {
     let class = class(admission, pod)?;
-    let existing = pod.at(&OVERHEAD);
-    let why = match class.as_ref().and_then(|class| class.at(&["overhead"])) {
-        Some(overhead) if overhead.at(&["podFixed"]) != existing => OVERHEAD_MISMATCH,
-        None if existing.is_some() => {
+    let why = match class.filter(|class| class.at(&["overhead"]).is_some()) {
+        Some(class) if !has_overhead_of(pod, &class) => OVERHEAD_MISMATCH,
+        None if pod.at(&OVERHEAD).is_some() => {
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead"
         }
         _ => return Ok(()),
     };
     Err(admission.forbidden(pod, why))
-}
-
-/// The longest list of tolerations that is merged. Merging takes quadratic time, and a request can hold 100,000.
-const MAX_MERGED_TOLERATIONS: usize = 1000;
-
-/// Removes tolerations that are covered by others. Of equal tolerations, the first is kept. A longer list than
-/// [`MAX_MERGED_TOLERATIONS`] stays as it is, which tolerates the same taints.
-pub(super) fn merged(all: &[Value]) -> Vec<Value> {
-    if all.len() > MAX_MERGED_TOLERATIONS {
-        return all.to_vec();
-    }
-    let mut kept: Vec<Value> = Vec::with_capacity(all.len());
-    for (i, toleration) in all.iter().enumerate() {
-        let covered_by_earlier = kept.iter().any(|other| covers(other, toleration));
-        let covered_by_later = all[i + 1..].iter().any(|other| other != toleration && covers(other, toleration));
-        if !covered_by_earlier && !covered_by_later {
-            kept.push(toleration.clone());
-        }
-    }
-    kept
-}
-
-/// Whether the toleration `broad` tolerates every taint that `narrow` does, for at least as long.
-pub(super) fn covers(broad: &Value, narrow: &Value) -> bool {
-    let same = |field: &str| narrow.text_at(&[field]) == broad.text_at(&[field]);
-    let seconds = |value: &Value| value.int_at(&["tolerationSeconds"]);
-    if broad == narrow {
-        return true;
-    }
-    let exists = broad.text_at(&["operator"]) == "Exists";
-    let any_key = broad.text_at(&["key"]).is_empty() && exists;
-    if !same("key") && !any_key {
-        return false;
-    }
-    let effect = broad.text_at(&["effect"]);
-    if !same("effect") && !effect.is_empty() {
-        return false;
-    }
-    if effect == "NoExecute"
-        && let Some(max_seconds) = seconds(broad)
-        && seconds(narrow).is_none_or(|seconds| seconds > max_seconds)
-    {
-        return false;
-    }
-    exists || same("operator") && same("value")
 }
 
 #[cfg(test)]
@@ -274,25 +244,5 @@ mod tests {
         tokio::task::yield_now().await;
         fixtures::put(&store, [(key, "{}")]);
         assert_eq!(waiting.await.unwrap(), Some(json!({})));
-    }
-
-    #[test]
-    fn covered_tolerations_are_merged() {
-        let all = [
-            json!({"key": "a", "operator": "Equal", "value": "x", "effect": "NoExecute", "tolerationSeconds": 5}),
-            json!({"key": "b", "operator": "Exists"}),
-            json!({"key": "b", "operator": "Exists", "effect": "NoSchedule"}),
-            json!({"key": "a", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 4}),
-        ];
-        assert_eq!(merged(&all), [all[0].clone(), all[1].clone(), all[3].clone()]);
-        let any = json!({"operator": "Exists"});
-        assert_eq!(merged(&[all[0].clone(), any.clone()]), [any]);
-    }
-
-    #[test]
-    fn endless_tolerations_are_not_compared() {
-        let many = vec![json!({"key": "a", "operator": "Exists"}); MAX_MERGED_TOLERATIONS + 1];
-        assert_eq!(merged(&many[1..]).len(), 1);
-        assert_eq!(merged(&many).len(), many.len());
     }
 }

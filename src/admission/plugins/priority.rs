@@ -6,6 +6,7 @@ use kontiki_storage::View;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::stored;
 use crate::{Admission, Operation, Plugin};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
@@ -36,10 +37,10 @@ struct Metadata {
     name: String,
 }
 
-fn default_class(view: &View) -> Option<PriorityClass> {
-    let classes = view.prefix(CLASSES).filter_map(|record| serde_json::from_slice::<PriorityClass>(&record.value).ok());
+fn default_class(view: &View) -> Result<Option<PriorityClass>> {
+    let classes = stored::list::<PriorityClass>(view, CLASSES).collect::<Result<Vec<_>>>()?;
     // Only older data can contain several default classes. The one with the lowest value is used.
-    classes.filter(|class| class.global_default).min_by_key(|class| class.value)
+    Ok(classes.into_iter().filter(|class| class.global_default).min_by_key(|class| class.value))
 }
 
 /// Rejects a second default PriorityClass.
@@ -47,7 +48,7 @@ fn validate(admission: &mut Admission<'_>, class: &Value) -> Result<()> {
     if admission.is_main_resource("pods") || class.bool_at(&["globalDefault"]) != Some(true) {
         return Ok(());
     }
-    let Some(default) = default_class(admission.view) else { return Ok(()) };
+    let Some(default) = default_class(admission.view)? else { return Ok(()) };
     let name = class.text_at(&["metadata", "name"]);
     let default = default.metadata.name;
     if admission.operation == Operation::Create || name != default {
@@ -73,10 +74,9 @@ fn mutate(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
 
     let name = pod.text_at(&CLASS);
     let class = if name.is_empty() {
-        default_class(admission.view)
+        default_class(admission.view)?
     } else {
-        let record = admission.view.get(&format!("{CLASSES}{name}"));
-        let class = record.and_then(|record| serde_json::from_slice(&record.value).ok());
+        let class = stored::get(admission.view, &format!("{CLASSES}{name}"))?;
         Some(class.ok_or_else(|| admission.forbidden(pod, format!("no PriorityClass with name {name} was found")))?)
     };
     let implicit_class = || PriorityClass {
@@ -96,8 +96,7 @@ fn mutate(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
         return Err(admission.forbidden(pod, why));
     }
     if let Some(policy) = policy {
-        let requested = pod.text_at(&PREEMPTION);
-        if !requested.is_empty() && requested != policy {
+        if let Some(requested) = pod.at(&PREEMPTION).and_then(Value::as_str).filter(|requested| *requested != policy) {
             let why = format!(
                 "the string value of PreemptionPolicy ({requested}) must not be provided in pod spec; priority admission \
                  controller computed {policy} from the given PriorityClass name"

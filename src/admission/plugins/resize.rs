@@ -4,7 +4,7 @@
 use kontiki_api::error::Result;
 use kontiki_api::features::Gate;
 use kontiki_api::field::go_quote;
-use kontiki_api::kinds::core::pods::resources::is_sidecar;
+use kontiki_api::kinds::core::pods::resources::{amounts, is_sidecar};
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::{Format, Quantity};
 use kontiki_api::release::Release;
@@ -46,7 +46,7 @@ fn node(admission: &Admission<'_>, pod: &Value) -> Result<Option<Value>> {
 
 /// The features that a node must declare for this change to one of its pods.
 fn needed_features(pod: &Value, old: &Value) -> Vec<&'static str> {
-    let resources = |owner: &Value| owner.at(&["resources"]).cloned();
+    let resources = |owner: &Value| ["requests", "limits"].map(|list| amounts(owner, list));
     let containers = pod.list_at(&["spec", "initContainers"]);
     let old_containers = old.list_at(&["spec", "initContainers"]);
     let mut non_sidecars = old_containers.iter().zip(containers).filter(|(old, _)| !is_sidecar(old));
@@ -57,6 +57,7 @@ fn needed_features(pod: &Value, old: &Value) -> Vec<&'static str> {
     if resources(&old["spec"]) != resources(&pod["spec"]) {
         features.push("InPlacePodLevelResourcesVerticalScaling");
     }
+    features.sort_unstable();
     features
 }
 
@@ -83,8 +84,8 @@ fn check_capacity(admission: &mut Admission<'_>, pod: &Value) -> Result<()> {
     // Like upstream's, the cause has only a reason, and no message or field.
     let reject =
         |why: String, reason: &str| -> Result<()> { Err(admission.forbidden(pod, why).with_cause(reason, "", "")) };
-    let os = node.text_at(&["metadata", "labels", "kubernetes.io/os"]);
-    if !matches!(os, "" | "linux") {
+    let os = node.at(&["metadata", "labels", "kubernetes.io/os"]).and_then(Value::as_str).unwrap_or("linux");
+    if os != "linux" {
         let name = go_quote(node.text_at(&["metadata", "name"]));
         let why = format!("pod resize is only supported on linux nodes, node {name} is {}", go_quote(os));
         return reject(why, "UnsupportedPlatform");

@@ -7,7 +7,7 @@ use kontiki_api::kinds::{protect_in_use, quantity};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-use super::newest_annotated;
+use super::stored::{self, newest_annotated};
 use crate::{Admission, Operation, Plugin, admitted, unchanged};
 
 const CLASSES: &str = "storageclasses.storage.k8s.io/";
@@ -23,7 +23,10 @@ pub(super) const DEFAULT_CLASS: Plugin = Plugin {
 };
 
 pub(super) const IN_USE_PROTECTION: Plugin = Plugin {
-    handles: |admission| admission.operation == Operation::Create && admission.request.info.subresource.is_empty(),
+    handles: |admission| {
+        let tables = ["persistentvolumes", "persistentvolumeclaims", "volumeattributesclasses.storage.k8s.io"];
+        admission.operation == Operation::Create && tables.iter().any(|table| admission.is_main_resource(table))
+    },
     mutate: |_, object| {
         protect_in_use(object);
         Ok(())
@@ -45,18 +48,15 @@ fn set_class(admission: &mut Admission<'_>, claim: &mut Value) -> Result<()> {
     }
     let default_annotations =
         ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    if let Some(class) = newest_annotated(admission.view, CLASSES, &default_annotations) {
+    if let Some(class) = newest_annotated(admission.view, CLASSES, &default_annotations)? {
         claim.set(&["spec", "storageClassName"], class);
     }
     Ok(())
 }
 
-/// The storage class of a claim, or empty if it has none. The legacy annotation takes precedence.
+/// The storage class of a claim, or empty if it has none. The legacy annotation takes precedence, even if it is empty.
 pub(super) fn class_of(claim: &Value) -> &str {
-    match claim.text_at(&CLASS_ANNOTATION) {
-        "" => claim.text_at(&["spec", "storageClassName"]),
-        class => class,
-    }
+    claim.at(&CLASS_ANNOTATION).and_then(Value::as_str).unwrap_or_else(|| claim.text_at(&["spec", "storageClassName"]))
 }
 
 fn check_resize(admission: &mut Admission<'_>, claim: &Value) -> Result<()> {
@@ -75,7 +75,7 @@ fn check_resize(admission: &mut Admission<'_>, claim: &Value) -> Result<()> {
     let class = class_of(claim);
     let record = admission.view.get(&format!("{CLASSES}{class}")).filter(|_| !class.is_empty());
     let record = record.filter(|_| class == class_of(old));
-    let class: Option<Value> = record.and_then(|record| serde_json::from_slice(&record.value).ok());
+    let class: Option<Value> = record.map(|record| stored::decode(record)).transpose()?;
     if class.is_some_and(|class| class.bool_at(&["allowVolumeExpansion"]) == Some(true)) {
         return Ok(());
     }

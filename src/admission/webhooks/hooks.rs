@@ -108,6 +108,8 @@ struct Compiled {
     from_manifests: Arc<[Arc<Hook>]>,
     /// In the order of the calls: manifests first, then by configuration name, then by position in the configuration.
     hooks: Arc<[Arc<Hook>]>,
+    /// Set if a stored configuration can't be decoded.
+    decode_error: Option<ApiError>,
 }
 
 /// The compiled webhooks of one stored configuration.
@@ -153,14 +155,16 @@ impl Hooks {
     }
 
     /// Returns the webhooks that may apply to a write. Only manifests apply to webhook and policy configurations, so that
-    /// a broken stored webhook can't block its own repair.
-    pub fn for_write(&self, request: &Attributes<'_>, view: &View) -> Arc<[Arc<Hook>]> {
+    /// a broken stored webhook can't block its own repair. Fails if a configuration can't be decoded, since it might apply.
+    pub fn for_write(&self, request: &Attributes<'_>, view: &View) -> Result<Arc<[Arc<Hook>]>, ApiError> {
         let callouts = request.services.callouts;
         match &*request.resource.group {
             "admissionregistration.k8s.io" => {
-                self.with_compiled(view, callouts, |compiled| compiled.from_manifests.clone())
+                self.with_compiled(view, callouts, |compiled| Ok(compiled.from_manifests.clone()))
             }
-            _ => self.active(view, callouts),
+            _ => self.with_compiled(view, callouts, |compiled| {
+                compiled.decode_error.clone().map_or_else(|| Ok(compiled.hooks.clone()), Err)
+            }),
         }
     }
 
@@ -181,22 +185,37 @@ impl Hooks {
             _ => (cached.generation, cached.from_manifests.clone()),
         };
 
+        let mut decode_error = None;
         let mut configurations = HashMap::new();
         let mut hooks = from_manifests.to_vec();
         for record in view.prefix(&format!("{}/", self.phase.table())) {
             let name = record.key.as_str().rsplit('/').next().unwrap_or_default();
             let unchanged = cached.configurations.get(name).filter(|cached| cached.modified == record.modified);
-            let configuration = unchanged.cloned().unwrap_or_else(|| {
-                // Configurations that can't be decoded are counted and logged. They have no effect.
-                let object = decode_stored(record).unwrap_or_default();
-                let modified = record.modified;
-                Configuration { modified, hooks: compile(self.phase, &object, modified, "", &connect) }
-            });
+            let modified = record.modified;
+            let configuration = match unchanged {
+                Some(configuration) => configuration.clone(),
+                None => match decode_stored(record) {
+                    Ok(object) => {
+                        Configuration { modified, hooks: compile(self.phase, &object, modified, "", &connect) }
+                    }
+                    Err(error) => {
+                        decode_error = Some(error);
+                        continue;
+                    }
+                },
+            };
             hooks.extend(configuration.hooks.iter().cloned());
             configurations.insert(name.to_owned(), configuration);
         }
 
-        let compiled = Arc::new(Compiled { revision, configurations, generation, from_manifests, hooks: hooks.into() });
+        let compiled = Arc::new(Compiled {
+            revision,
+            configurations,
+            generation,
+            from_manifests,
+            hooks: hooks.into(),
+            decode_error,
+        });
         // A request that is based on an older snapshot doesn't replace the newer cache entry.
         if revision >= cached.revision {
             self.compiled.store(compiled.clone());

@@ -48,7 +48,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use kontiki_patch::conform::conform;
+use kontiki_values::codec::decode::{decode_ignoring_case, matches_ignoring_case};
 use kontiki_values::features::Gates;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
@@ -99,7 +99,7 @@ impl<'o> Exemptions<'o> {
 fn decode_annotation(text: &str, fields: &[&str]) -> Result<Value, String> {
     fn normalize_keys(value: Value, fields: &[&str]) -> Value {
         let name = |key: String| {
-            fields.iter().find(|field| field.eq_ignore_ascii_case(&key)).map_or(key, |field| (*field).into())
+            fields.iter().find(|field| matches_ignoring_case(&key, field)).map_or(key, |field| (*field).into())
         };
         match value {
             Value::Array(items) => items.into_iter().map(|item| normalize_keys(item, fields)).collect(),
@@ -128,15 +128,19 @@ fn decode_annotated_list(text: &str, fields: &[&str]) -> Result<Vec<Value>, Stri
     }
 }
 
-/// Decodes an annotation that stands for the field `list` of the `core/v1` type `owner`, and type-checks its items.
-fn decode_annotated_field(text: &str, (owner, list): (&str, &str), fields: &[&str]) -> Result<Vec<Value>, String> {
-    let items = decode_annotated_list(text, fields)?;
-    if !items.is_empty()
-        && let Some(node) = builtin().type_named("core/v1", owner).and_then(|owner| owner.field(list))
-    {
-        conform(node, &mut items.clone().into())?;
+/// Decodes an annotation that stands for the field `list` of the `core/v1` type `owner`. An empty string and `null` are
+/// empty lists.
+#[doc(hidden)]
+pub fn decode_annotated_field(text: &str, (owner, list): (&str, &str)) -> Result<Vec<Value>, String> {
+    if text.is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(items)
+    let node = builtin().type_named("core/v1", owner).and_then(|owner| owner.field(list));
+    let node = node.ok_or_else(|| format!("no schema for {owner}.{list}"))?;
+    match decode_ignoring_case(node, text.as_bytes()).map_err(|error| error.to_string())? {
+        Value::Array(items) => Ok(items),
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// Adds a finalizer that the server itself handles.

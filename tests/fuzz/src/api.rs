@@ -87,6 +87,7 @@ fn keeps(node: Node<'_>, object: &Value) {
 
 pub fn json(bytes: &[u8]) {
     for known in [pod(), &KNOWN[bytes.len() % KNOWN.len()]] {
+        let _ = decode::decode_ignoring_case(known.node, bytes);
         for validation in [Validation::Ignore, Validation::Strict] {
             if let Ok((object, _)) = decode_body(known.target(), Media::Json, bytes, validation) {
                 keeps(known.node, &object);

@@ -11,5 +11,6 @@ mod s3_stack;
 mod snapshot_share;
 mod snapshots;
 mod store;
+mod undecodable;
 mod unreadable;
 mod untyped;

@@ -172,7 +172,7 @@ fn app_armor(pod: &CheckedPod<'_>) -> Option<Violation> {
     let mut values: Vec<String> = values.into_iter().collect();
 
     let annotations = pod.annotations.as_object().into_iter().flatten();
-    let forbidden: Vec<String> = annotations
+    let forbidden: BTreeSet<String> = annotations
         .filter(|(key, _)| key.starts_with("container.apparmor.security.beta.kubernetes.io/"))
         .filter_map(|(key, value)| Some((key, value.as_str()?)))
         .filter(|(_, value)| !value.is_empty() && *value != "runtime/default" && !value.starts_with("localhost/"))

@@ -18,6 +18,7 @@ use serde_json::Value;
 
 pub use policy::Settings;
 
+use super::stored;
 use crate::{Admission, Operation, Plugin, Plugins, unchanged};
 use checks::violations;
 use policy::{Level, PREFIX, Policies, Policy, parse_level, parse_version};
@@ -60,7 +61,22 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     // The level isn't enforced on templates, because their pods are checked when they are created.
     let enforces = path.is_none();
     let Some(pod) = object.at(path.unwrap_or_default()) else { return Ok(()) };
-    if enforces && admission.old.is_some_and(|old| !is_significant(pod, old)) {
+    let needs_no_check = enforces && admission.old.is_some_and(|old| !is_significant(pod, old));
+    let (Policies { enforce, audit, warn }, label_errors) = match namespace_policies(admission) {
+        // No policy could reject this write, so it doesn't depend on the namespace.
+        Err(_) if needs_no_check || !enforces => return Ok(()),
+        found => found?,
+    };
+    let allows_all = |policy: Policy| policy.level == Level::Privileged;
+    let is_unrestricted = allows_all(audit) && allows_all(warn) && (allows_all(enforce) || !enforces);
+    if is_unrestricted && label_errors.is_empty() {
+        if enforces {
+            annotate(admission, "enforce-policy", || Policy::default().to_string());
+            metrics::evaluated(admission, "enforce", enforce, false);
+        }
+        return Ok(());
+    }
+    if needs_no_check {
         return Ok(());
     }
     if has_exempt_class(admission, pod) {
@@ -68,7 +84,9 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
         return Ok(());
     }
 
-    let Policies { enforce, audit, warn } = namespace_policies(admission)?;
+    if !label_errors.is_empty() {
+        annotate(admission, "error", || format!("Failed to parse policy: {label_errors}"));
+    }
     let mut enforced_violations = Vec::new();
     if enforces {
         annotate(admission, "enforce-policy", || enforce.to_string());
@@ -155,7 +173,8 @@ fn details(found: &[checks::Violation]) -> String {
     parts.join(", ")
 }
 
-fn namespace_policies(admission: &Admission<'_>) -> Result<Policies> {
+/// The policies of the request's namespace, and the errors in its policy labels.
+fn namespace_policies(admission: &Admission<'_>) -> Result<(Policies, Errors)> {
     #[derive(Deserialize)]
     struct Namespace<'a> {
         #[serde(borrow)]
@@ -167,11 +186,14 @@ fn namespace_policies(admission: &Admission<'_>) -> Result<Policies> {
         labels: HashMap<Cow<'a, str>, Cow<'a, str>>,
     }
     let settings = settings(admission);
-    let Some(record) = admission.namespace()? else { return Ok(settings.policies(|_| None)) };
-    let found: Namespace<'_> = serde_json::from_slice(&record.value)
-        .map_err(|error| ApiError::internal(format!("the stored {}: {error}", record.key)))?;
-    let labels = found.metadata.labels;
-    Ok(settings.policies(|key| labels.get(key).map(|value| &**value)))
+    let namespace: Option<Namespace<'_>> = admission.namespace()?.map(|record| stored::decode(record)).transpose()?;
+    let mut labels = namespace.map(|namespace| namespace.metadata.labels).unwrap_or_default();
+    labels.retain(|key, _| key.starts_with(PREFIX));
+    if labels.is_empty() {
+        return Ok((settings.policies, Errors::default()));
+    }
+    let label = |key: &str| labels.get(key).map(|value| &**value);
+    Ok((settings.policies(label), label_errors(label)))
 }
 
 /// Whether a pod update must be checked: only changes to images and containers are relevant to the policies.
@@ -189,8 +211,8 @@ fn is_significant(pod: &Value, old: &Value) -> bool {
 /// Warns if existing pods violate a changed enforce policy, or if the labels are ignored because the namespace is exempt.
 fn check_namespace(admission: &mut Admission<'_>, namespace: &Value) -> Result<()> {
     let name = namespace.text_at(&["metadata", "name"]);
-    let errors = label_errors(namespace);
-    if !errors.is_empty() && admission.old.is_none_or(|old| label_errors(old) != errors) {
+    let errors = label_errors(|key| label_of(namespace, key));
+    if !errors.is_empty() && admission.old.is_none_or(|old| label_errors(|key| label_of(old, key)) != errors) {
         return Err(ApiError::invalid("", "Namespace", name, &errors));
     }
 
@@ -220,19 +242,19 @@ fn label_of<'n>(namespace: &'n Value, key: &str) -> Option<&'n str> {
     namespace.at(&["metadata", "labels", key]).and_then(Value::as_str)
 }
 
-fn label_errors(namespace: &Value) -> Errors {
+fn label_errors<'l>(label: impl Fn(&str) -> Option<&'l str>) -> Errors {
     let mut errors = Errors::default();
     let metadata = Path::new("metadata");
     let labels = metadata.child("labels");
     for mode in ["enforce", "audit", "warn"] {
         let key = format!("{PREFIX}{mode}");
-        if let Some(text) = label_of(namespace, &key)
+        if let Some(text) = label(&key)
             && let Err(why) = parse_level(text)
         {
             errors.invalid(&labels.key(&key), text, why);
         }
         let key = format!("{PREFIX}{mode}-version");
-        if let Some(text) = label_of(namespace, &key)
+        if let Some(text) = label(&key)
             && let Err(why) = parse_version(text)
         {
             errors.invalid(&labels.key(&key), text, why);
@@ -257,8 +279,10 @@ fn existing_pod_warnings(admission: &Admission<'_>, namespace: &str, enforce: Po
 
     // By set of reasons: the name of the first pod, and the number of pods.
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
-    for record in admission.view.scan(&prefix).take(MAX_CHECKED_PODS) {
-        let Ok(pod) = serde_json::from_slice::<Value>(&record.value()) else { continue };
+    for pod in stored::list::<Value>(admission.view, &prefix).take(MAX_CHECKED_PODS) {
+        let Ok(pod) = pod else {
+            return vec!["failed to list pods while checking new PodSecurity enforce level".into()];
+        };
         if has_exempt_class(admission, &pod) {
             continue;
         }

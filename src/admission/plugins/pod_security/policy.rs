@@ -68,7 +68,7 @@ pub fn parse_version(text: &str) -> Result<u32, &'static str> {
 /// `PodSecurityConfiguration`: the default policies for namespaces without labels, and the exemptions.
 #[derive(Default)]
 pub struct Settings {
-    policies: Policies,
+    pub policies: Policies,
     pub exempt: Exemptions,
 }
 
@@ -122,7 +122,9 @@ impl Settings {
 
         let policy = |mode: &str| {
             let version = format!("{mode}-version");
-            let text = |field: &str, default| defaults.get(field).map_or(default, String::as_str);
+            let text = |field: &str, default| {
+                defaults.get(field).filter(|text| !text.is_empty()).map_or(default, String::as_str)
+            };
             let level = text(mode, "privileged");
             let minor = text(&version, "latest");
             Ok(Policy {

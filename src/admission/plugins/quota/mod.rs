@@ -8,12 +8,13 @@ mod usage;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kontiki_api::codec::encode_for_store;
+use kontiki_api::codec::{decode, encode_for_store};
 use kontiki_api::discovery::{BUILTIN, Resource};
 use kontiki_api::error::{ApiError, Result, qualified};
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::Quantity;
+use kontiki_api::schema::builtin;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::Kind;
 use kontiki_storage::{Condition, Record, Write};
@@ -49,6 +50,25 @@ struct LimitedResource {
     match_scopes: Vec<Value>,
 }
 
+impl LimitedResource {
+    /// Rejects mistakes that would leave the resource unlimited.
+    fn check(&self) -> std::result::Result<(), String> {
+        if self.resource.is_empty() {
+            return Err("resource: Required value".into());
+        }
+        let node =
+            builtin().type_named("core/v1", "ScopedResourceSelectorRequirement").ok_or("matchScopes: no schema")?;
+        for (i, scope) in self.match_scopes.iter().enumerate() {
+            let decoded =
+                decode(node, scope.to_string().as_bytes()).map_err(|error| format!("matchScopes[{i}]: {error}"))?;
+            if let Some(finding) = decoded.findings.first() {
+                return Err(format!("matchScopes[{i}]: {finding}"));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Limited {
     pub fn read(configuration: &Configuration) -> std::result::Result<Limited, ConfigError> {
         let newest: Kind = (&["apiserver.config.k8s.io/v1"], "ResourceQuotaConfiguration");
@@ -56,7 +76,13 @@ impl Limited {
             (&["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"], "Configuration");
         let found =
             configuration.decode(NAME, newest).or_else(|error| configuration.decode(NAME, older).map_err(|_| error));
-        Ok(found?.unwrap_or_default())
+        let limited: Limited = found?.unwrap_or_default();
+        for (i, resource) in limited.limited_resources.iter().enumerate() {
+            resource
+                .check()
+                .map_err(|problem| configuration.error(NAME, format!("limitedResources[{i}].{problem}")))?;
+        }
+        Ok(limited)
     }
 
     fn of_table(&self, table: &str) -> impl Iterator<Item = &LimitedResource> {
@@ -116,11 +142,11 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
         return Ok(());
     }
 
-    let mut used = usage::of(view, &table, object);
+    let mut used = usage::of(view, &table, object)?;
     if table == DEVICE_CLAIMS && !admission.is_on(Gate::DRAExtendedResource) {
         used.retain(|name, _| usage::limits(&table, name));
     }
-    let old_usage = old.map(|old| usage::of(view, &table, old));
+    let old_usage = old.map(|old| usage::of(view, &table, old)).transpose()?;
 
     let mut quotas = Vec::new();
     // The resources and scopes that quotas cover.

@@ -50,7 +50,7 @@ pub fn is_terminating(pod: &Value) -> bool {
 
 /// Whether a scope selector matches a name. Without an operator, it matches any name that isn't empty.
 fn selects(selector: &Value, name: &str) -> bool {
-    let is_listed = selector.list_at(&["values"]).iter().any(|value| value == name);
+    let is_listed = !name.is_empty() && selector.list_at(&["values"]).iter().any(|value| value == name);
     match selector.text_at(&["operator"]) {
         "In" => is_listed,
         "NotIn" => !is_listed,

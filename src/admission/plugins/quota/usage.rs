@@ -1,7 +1,9 @@
 //! Computes how much an object uses of the resources that a quota can limit.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_api::error::Result;
 use kontiki_api::kinds::core::pods::resources::{amounts, asks_as_a_whole, while_resized};
 use kontiki_api::kinds::quantity::is_extended;
 use kontiki_api::object::Fields;
@@ -11,7 +13,7 @@ use kontiki_storage::View;
 use serde_json::Value;
 
 use crate::plugins::limits::pod_amounts;
-use crate::plugins::storage;
+use crate::plugins::{storage, stored};
 
 /// Amounts by quota resource name, such as `requests.cpu` or `count/pods`.
 pub type Usage = BTreeMap<String, Quantity>;
@@ -78,17 +80,17 @@ fn add(sum: &mut Usage, name: String, amount: Quantity) {
 }
 
 /// The usage of an object, by quota resource.
-pub fn of(view: &View, table: &str, object: &Value) -> Usage {
+pub fn of(view: &View, table: &str, object: &Value) -> Result<Usage> {
     let mut usage = match table {
         "pods" => pod_usage(object),
         "services" => service_usage(object),
         "persistentvolumeclaims" => volume_claim_usage(object),
-        DEVICE_CLAIMS => device_claim_usage(view, object),
+        DEVICE_CLAIMS => device_claim_usage(view, object)?,
         _ if COUNTED_BY_NAME.contains(&table) => Usage::from([(table.to_owned(), count(1))]),
         _ => Usage::new(),
     };
     usage.insert(format!("count/{table}"), count(1));
-    usage
+    Ok(usage)
 }
 
 fn service_usage(service: &Value) -> Usage {
@@ -130,7 +132,7 @@ fn volume_claim_usage(claim: &Value) -> Usage {
 
 /// Devices are counted by class, and also as extended resources. If a pod has requested them as extended resources, the
 /// amount that already counts for the pod is subtracted.
-fn device_claim_usage(view: &View, claim: &Value) -> Usage {
+fn device_claim_usage(view: &View, claim: &Value) -> Result<Usage> {
     let devices = |request: &Value| match request.text_at(&["allocationMode"]) {
         "ExactCount" => request.int_at(&["count"]).unwrap_or_default(),
         "All" => MAX_DEVICES_PER_CLAIM,
@@ -150,12 +152,12 @@ fn device_claim_usage(view: &View, claim: &Value) -> Usage {
         }
     }
 
-    let counted = owner_of_extended_claim(view, claim).map(|pod| pod_usage(&pod)).unwrap_or_default();
+    let counted = owner_of_extended_claim(view, claim)?.map(|pod| pod_usage(&pod)).unwrap_or_default();
     let mut usage = Usage::new();
     for (class, devices) in by_class {
         let devices = Quantity::new(devices, Format::DecimalSi);
         usage.insert(format!("{class}{DEVICE_CLASS_SUFFIX}"), devices);
-        let found = read(view, &format!("deviceclasses.resource.k8s.io/{class}"));
+        let found = stored::get::<Value>(view, &format!("deviceclasses.resource.k8s.io/{class}"))?;
         let extended = found.as_ref().map(|class| class.text_at(&["spec", "extendedResourceName"]));
         let extended = extended.filter(|name| !name.is_empty()).map(str::to_owned);
         for name in [Some(format!("{DEVICE_CLASS_PREFIX}{class}")), extended].into_iter().flatten() {
@@ -166,15 +168,11 @@ fn device_claim_usage(view: &View, claim: &Value) -> Usage {
             }
         }
     }
-    usage
-}
-
-fn read(view: &View, key: &str) -> Option<Value> {
-    serde_json::from_slice(&view.get(key)?.value).ok()
+    Ok(usage)
 }
 
 /// The pod for which the scheduler has created this claim, because its containers request devices in `resources`.
-fn owner_of_extended_claim(view: &View, claim: &Value) -> Option<Value> {
+fn owner_of_extended_claim(view: &View, claim: &Value) -> Result<Option<Value>> {
     let is_extended = |claim: &Value| {
         claim.text_at(&["metadata", "annotations", "resource.kubernetes.io/extended-resource-claim"]) == "true"
     };
@@ -184,37 +182,45 @@ fn owner_of_extended_claim(view: &View, claim: &Value) -> Option<Value> {
         let is_pod = owner.text_at(&["kind"]) == "Pod" && owner.text_at(&["apiVersion"]) == "v1";
         is_pod.then(|| ["name", "uid"].map(|field| owner.text_at(&[field]).to_owned()))
     };
-    if !is_extended(claim) {
-        return None;
-    }
-    let [name, uid] = owner(claim)?;
+    let Some([name, uid]) = owner(claim).filter(|_| is_extended(claim)) else { return Ok(None) };
     let namespace = claim.text_at(&["metadata", "namespace"]);
-    let pod = read(view, &format!("pods/{namespace}/{name}")).filter(|pod| pod.text_at(&["metadata", "uid"]) == uid)?;
+    let pod = stored::get::<Value>(view, &format!("pods/{namespace}/{name}"))?;
+    let Some(pod) = pod.filter(|pod| pod.text_at(&["metadata", "uid"]) == uid) else { return Ok(None) };
     let claim_name = claim.text_at(&["metadata", "name"]);
     if let Some(status) = pod.at(&["status", "extendedResourceClaimStatus"]) {
-        return (status.text_at(&["resourceClaimName"]) == claim_name).then_some(pod);
+        return Ok((status.text_at(&["resourceClaimName"]) == claim_name).then_some(pod));
     }
 
     // A pod has only one such claim. Until the pod's status names it, the oldest claim is used.
     let creation_order =
         |claim: &Value| ["creationTimestamp", "name"].map(|field| claim.text_at(&["metadata", field]).to_owned());
-    let others = view.scan(&format!("{DEVICE_CLAIMS}/{namespace}/"));
-    let others = others.filter_map(|record| serde_json::from_slice::<Value>(&record.value()).ok());
-    let mut sibling_claims =
-        others.filter(|other| is_extended(other) && owner(other).is_some_and(|[_, other]| other == uid));
-    (!sibling_claims.any(|other| creation_order(&other) < creation_order(claim))).then_some(pod)
+    for other in stored::list::<Value>(view, &format!("{DEVICE_CLAIMS}/{namespace}/")) {
+        let other = other?;
+        let is_sibling = is_extended(&other) && owner(&other).is_some_and(|[_, other_uid]| other_uid == uid);
+        if is_sibling && creation_order(&other) < creation_order(claim) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(pod))
 }
 
 fn pod_usage(pod: &Value) -> Usage {
     if has_ended(pod) {
         return Usage::new();
     }
-    let spec = &*while_resized(pod);
-    let [mut requests, mut limits] = ["requests", "limits"].map(|list| pod_amounts(spec, list));
+    let mut spec = while_resized(pod);
+    // The quota controller counts pod-level resources as desired, even during a resize.
+    if let Cow::Owned(spec) = &mut spec {
+        spec.put(&["resources"], pod.at(&["spec", "resources"]).cloned());
+    }
+    let [mut requests, mut limits] = ["requests", "limits"].map(|list| pod_amounts(&spec, list));
     for (name, amount) in spec.map_at(&["overhead"]).into_iter().flatten() {
         if let Some(amount) = amount.as_str().and_then(|text| Quantity::parse(text).ok()) {
             add(&mut requests, name.clone(), amount);
-            limits.entry(name.clone()).and_modify(|sum| *sum = *sum + amount);
+            // A limit of zero means no limit.
+            if let Some(limit) = limits.get_mut(name).filter(|limit| !limit.is_zero()) {
+                *limit = *limit + amount;
+            }
         }
     }
     compute_usage(&requests, &limits)
@@ -290,7 +296,7 @@ mod tests {
     fn used(table: &str, object: Value) -> String {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), Options::default()).unwrap();
-        format_usage(&of(&store.view(), table, &object))
+        format_usage(&of(&store.view(), table, &object).unwrap())
     }
 
     #[test]

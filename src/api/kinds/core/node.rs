@@ -175,7 +175,7 @@ fn check_annotations(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let text = |name: &str| {
         changed(object, old, &["metadata", "annotations", name]).and_then(Value::as_str).unwrap_or_default()
     };
-    match decode_annotated_field(text(TAINTS), ("NodeSpec", "taints"), &["key", "value", "effect"]) {
+    match decode_annotated_field(text(TAINTS), ("NodeSpec", "taints")) {
         Ok(taints) => check_taints(&taints, &path.child(TAINTS), errors),
         Err(why) => errors.invalid(&path, TAINTS, why),
     }

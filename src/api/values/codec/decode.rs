@@ -39,9 +39,41 @@ impl From<Syntax> for Error {
 
 /// Decodes an object. Unknown fields are dropped and reported. A null field is treated as absent.
 pub fn decode(node: Node<'_>, bytes: &[u8]) -> Result<Decoded, Error> {
+    decode_with(node, bytes, FieldNames::Exact)
+}
+
+/// Decodes like Go's `encoding/json`, which kube-apiserver uses for JSON in annotations: the case of field names is ignored.
+#[doc(hidden)]
+pub fn decode_ignoring_case(node: Node<'_>, bytes: &[u8]) -> Result<Value, Error> {
+    let mut value = decode_with(node, bytes, FieldNames::AnyCase)?.value;
+    // A repeated field may have left a zero value.
+    super::canonicalize(node, &mut value);
+    Ok(value)
+}
+
+/// How JSON keys are matched to the fields of a struct.
+#[derive(Clone, Copy, PartialEq)]
+enum FieldNames {
+    Exact,
+    AnyCase,
+}
+
+/// Whether `encoding/json` matches a key to the field `name`. It also folds the Kelvin sign and the long s.
+#[doc(hidden)]
+pub fn matches_ignoring_case(key: &str, name: &str) -> bool {
+    let fold = |letter: char| match letter {
+        '\u{212a}' => 'k',
+        '\u{17f}' => 's',
+        letter => letter.to_ascii_lowercase(),
+    };
+    key.chars().map(fold).eq(name.chars().map(fold))
+}
+
+fn decode_with(node: Node<'_>, bytes: &[u8], field_names: FieldNames) -> Result<Decoded, Error> {
     let text = json::text_of(bytes);
     let mut decoder = Decoder {
         parser: Parser::new(&text, bytes),
+        field_names,
         findings: Report::of_findings(),
         error: None,
         custom_decoder_target: None,
@@ -154,6 +186,7 @@ impl SeenFields {
 
 struct Decoder<'t> {
     parser: Parser<'t>,
+    field_names: FieldNames,
     findings: Report,
     /// The first invalid value. Decoding continues after it, because a later syntax error takes precedence.
     error: Option<String>,
@@ -294,8 +327,13 @@ impl<'t> Decoder<'t> {
         let mut map = Map::new();
         let mut seen = SeenFields::default();
         let mut first = true;
-        while let Step::Item(key) = self.parser.key(first)? {
+        while let Step::Item(mut key) = self.parser.key(first)? {
             first = false;
+            if self.field_names == FieldNames::AnyCase
+                && let Some(field) = struct_def.fields().iter().find(|field| matches_ignoring_case(&key, &field.name))
+            {
+                key = field.name.clone();
+            }
             let Some(index) = struct_def.index_of(&key) else {
                 self.unknown(node, struct_def, &key, &mut map, path, depth)?;
                 continue;

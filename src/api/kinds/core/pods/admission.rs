@@ -158,10 +158,11 @@ pub fn add_service_account(pod: &mut Value, account: &Value, volume: &str) {
 const MAX_VOLUME_NAME_BYTES: usize = 63;
 
 /// Mounts the token volume in each container that has nothing at [`TOKEN_PATH`], and adds the volume if it is missing.
+/// A pod's own volume counts as the token volume if its name starts with [`TOKEN_VOLUME`], whatever its type.
 fn mount_token(spec: &mut Value, volume: &str) {
     // Validation refuses a longer name, but only after it has been copied into every container.
     let is_name = |name: &str| name.starts_with(TOKEN_VOLUME) && name.len() <= MAX_VOLUME_NAME_BYTES;
-    let is_token = |volume: &&Value| volume.at(&["projected"]).is_some() && is_name(volume.text_at(&["name"]));
+    let is_token = |volume: &&Value| is_name(volume.text_at(&["name"]));
     let existing = spec.list_at(&["volumes"]).iter().find(is_token).map(|volume| volume.text_at(&["name"]).to_owned());
     let name = existing.clone().unwrap_or_else(|| volume.to_owned());
     let mut mounted = false;

@@ -52,8 +52,7 @@ pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, options: &ValidationO
 }
 
 fn check_annotated_tolerations(pod: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let fields = ["key", "operator", "value", "effect", "tolerationSeconds"];
-    match crate::decode_annotated_field(annotations(pod).text_at(&[TOLERATIONS]), ("PodSpec", "tolerations"), &fields) {
+    match crate::decode_annotated_field(annotations(pod).text_at(&[TOLERATIONS]), ("PodSpec", "tolerations")) {
         Ok(list) => pod_parts::tolerations(errors, &path.child(TOLERATIONS), &list),
         Err(why) => errors.invalid(path, TOLERATIONS, why),
     }
