@@ -106,16 +106,16 @@ def serving_flags(directory: Path, port: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def kontiki(program: str, directory: Path, *flags: str) -> Iterator[Server]:
+def kontiki(program: str, directory: Path, *flags: str, server_type: type[Server] = Server) -> Iterator[Server]:
     with reserved_port() as port:
-        server = Server(port)
+        server = server_type(port)
         command = [program, "serve", f"--data-dir={directory / 'kontiki'}", *serving_flags(directory, port), *flags]
         with running(command, directory / "kontiki.log", server.is_ready):
             yield server
 
 
 @contextlib.contextmanager
-def kube_apiserver(directory: Path, *flags: str) -> Iterator[Server]:
+def kube_apiserver(directory: Path, *flags: str, server_type: type[Server] = Server) -> Iterator[Server]:
     """Runs `kube-apiserver` from PATH, and $ETCD or `etcd`."""
     key = directory / "sa.key"
     subprocess.run(["openssl", "genrsa", "-out", str(key), "2048"], check=True, capture_output=True)
@@ -144,7 +144,7 @@ def kube_apiserver(directory: Path, *flags: str) -> Iterator[Server]:
             "--watch-cache=false",
             *flags,
         ]
-        server = Server(port)
+        server = server_type(port)
         server.etcd = client
         with (
             running(etcd, directory / "etcd.log", lambda: True),

@@ -52,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def serving(directory: Path) -> Iterator[Json]:
+def serving(directory: Path, handler: type[Handler] = Handler) -> Iterator[Json]:
     """Runs the webhook, and returns the `spec.conversion` of definitions that use it."""
     key, certificate = directory / "webhook.key", directory / "webhook.crt"
     command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=webhook -addext subjectAltName=IP:127.0.0.1"
@@ -61,7 +61,7 @@ def serving(directory: Path) -> Iterator[Json]:
     subprocess.run([*command.split(), *end_entity, *files], check=True, capture_output=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         bundle = base64.b64encode(certificate.read_bytes()).decode()
