@@ -141,3 +141,10 @@ fn only_listed_modules_name_kinds() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[test]
+fn literal_json_paths_match_the_schema() {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/paths/check");
+    let output = std::process::Command::new(script).output().expect("python3");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+}
