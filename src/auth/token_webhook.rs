@@ -99,11 +99,11 @@ impl Server {
         let review = json!({
             "kind": self.kind.kind,
             "apiVersion": format!("{GROUP}/{}", self.kind.version),
-            "metadata": {"creationTimestamp": null},
+            "metadata": {},
             "spec": {"token": token, "audiences": audiences},
             "status": {"user": {}},
         });
-        match self.webhook.send_review(self.kind, review.to_string().into(), TIMEOUT, ATTEMPTS, None).await {
+        match self.webhook.send_review(self.kind, format!("{review}\n").into(), TIMEOUT, ATTEMPTS, None).await {
             Ok(review) => self.read(&review["status"], audiences),
             Err(error) => {
                 tracing::warn!(%error, "failed to call the webhook for token authentication");

@@ -20,6 +20,7 @@ use kontiki_arguments::InputFile;
 use kontiki_arguments::secrets::hide_tokens;
 use kontiki_limits::sizing::{MIN_LIMIT_BYTES, MemoryLimit};
 use kontiki_pki::join_token::Token;
+use kontiki_proxy::config::KubeletClient;
 
 use super::audit_flags::AuditFlags;
 use super::authentication_flags::AuthenticationFlags;
@@ -315,8 +316,9 @@ pub struct ServeFlags {
     /// Port of kubelets on nodes whose status doesn't report one
     #[arg(long, value_name = "int", default_value_t = 10250, help_heading = KUBELETS)]
     pub kubelet_port: u16,
-    /// Timeout for connecting to kubelets, pods and services. 0 means no timeout
-    #[arg(long, value_name = "duration", default_value = "5s", value_parser = duration, help_heading = KUBELETS)]
+    /// Timeout for connecting to kubelets, pods and services, and again for the TLS handshake. Unless this flag is set, the
+    /// handshake of exec, attach and port forwarding has no timeout. 0 means no timeout
+    #[arg(long, value_name = "duration", default_value = "30s", value_parser = duration, help_heading = KUBELETS)]
     pub kubelet_timeout: Duration,
 
     /// Directory or s3://bucket/prefix for scheduled snapshots. One replica at a time takes them, so all replicas need
@@ -585,6 +587,9 @@ pub fn validate(mut flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> an
         flags.snapshot_dir = None;
     }
     let mut config = Config { flags: values, told, ..configure(flags)? };
+    if !config.told.contains("kubelet-timeout") {
+        config.kubelets.timeout = KubeletClient::default().timeout;
+    }
     config.backup.error = backup_error.map(Arc::new);
     Ok(config)
 }

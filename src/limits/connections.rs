@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::eviction::SlowReader;
+use crate::headers::HeaderBudget;
 use crate::lists::{AdmittedList, ListBudgets, ListSize};
 use crate::liveness::{CHECK_INTERVAL, Monitor, Traffic};
 use crate::memory::{Charge, ClientMemory, ConnectionMemory};
@@ -83,6 +84,7 @@ struct Shared {
     memory: Arc<ClientMemory>,
     lists: ListBudgets,
     long_lines: Arc<Semaphore>,
+    header_budget: Arc<HeaderBudget>,
 }
 
 /// The registry of open connections.
@@ -180,6 +182,7 @@ impl Connections {
             memory: Arc::new(ClientMemory::new(memory.clients())),
             lists: ListBudgets::new(memory.clients()),
             long_lines: Arc::new(Semaphore::new(MAX_LONG_LINES)),
+            header_budget: Arc::new(HeaderBudget::new(memory)),
         }))
     }
 
@@ -513,6 +516,11 @@ impl Connection {
     /// One permit for each long request line that the replica may still buffer.
     pub fn long_lines(&self) -> Arc<Semaphore> {
         self.shared.long_lines.clone()
+    }
+
+    #[doc(hidden)]
+    pub fn header_budget(&self) -> &Arc<HeaderBudget> {
+        &self.shared.header_budget
     }
 }
 

@@ -18,6 +18,8 @@ mod eviction;
 #[doc(hidden)]
 pub mod footprint;
 #[doc(hidden)]
+pub mod headers;
+#[doc(hidden)]
 pub mod lists;
 #[doc(hidden)]
 pub mod liveness;
@@ -29,6 +31,8 @@ pub mod metrics;
 pub mod owner;
 #[doc(hidden)]
 pub mod queued;
+#[doc(hidden)]
+pub mod rope;
 mod round_robin;
 pub mod scheduler;
 pub mod sizing;

@@ -4,6 +4,7 @@
 
 #[doc(hidden)]
 pub mod download;
+pub(crate) mod headers;
 
 use std::error::Error;
 use std::io;
@@ -29,6 +30,7 @@ use kontiki_pki::proxy::{Origin, Proxy};
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
+use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -41,8 +43,11 @@ use super::services::resolve;
 pub use crate::released::pooled;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of bytes that are buffered ahead of the reader.
-const READ_BUFFER_BYTES: usize = 64 << 10;
+/// Limits for the headers of a response. hyper's defaults, 100 headers or 16 KiB in HTTP/2, are far below Go's.
+const MAX_HEADERS: usize = 1_000;
+const MAX_HEADER_BYTES: u32 = 256 << 10;
+/// Maximum size of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer for bodies at 64 KiB.
+const MAX_READ_BYTES: u64 = 48 << 10;
 /// Maximum number of unread bytes of one HTTP/2 stream. It also caps what the stream transfers per round trip.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// Far above the sum of a connection's stream windows, so that responses that nobody reads yet can't stall the others.
@@ -97,6 +102,12 @@ impl Route {
         max_idle: usize,
     ) -> PooledClient {
         Connector::new(self, tls, timeout).pool(executor, max_idle)
+    }
+
+    /// A client for HTTP/1.1 that opens a new connection for each request.
+    #[doc(hidden)]
+    pub fn unpooled(self, tls: ClientConfig, dial_timeout: Duration, handshake_timeout: Duration) -> PooledClient {
+        Connector { handshake_timeout, ..Connector::new(self, tls, dial_timeout) }.pool(scheduler::Inherited, 0)
     }
 
     /// A client for HTTP/2, which gRPC needs.
@@ -169,7 +180,8 @@ pub struct Connector {
     tls: TlsConnector,
     /// For servers on the loopback address.
     local_tls: TlsConnector,
-    timeout: Duration,
+    dial_timeout: Duration,
+    handshake_timeout: Duration,
     /// The `host:port` that is dialed instead of the service in the URI.
     endpoint: Option<String>,
 }
@@ -177,7 +189,14 @@ pub struct Connector {
 impl Connector {
     fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
         let tls = TlsConnector::from(Arc::new(tls));
-        Connector { route, local_tls: tls.clone(), tls, timeout, endpoint: None }
+        Connector {
+            route,
+            local_tls: tls.clone(),
+            tls,
+            dial_timeout: timeout,
+            handshake_timeout: timeout,
+            endpoint: None,
+        }
     }
 
     /// Offers HTTP/2 to servers on the loopback address, as kube-apiserver does. For others, one shared connection would
@@ -202,7 +221,12 @@ impl Connector {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(max_idle)
-            .http1_max_buf_size(READ_BUFFER_BYTES)
+            .http1_title_case_headers(true)
+            .http1_allow_obsolete_multiline_headers_in_responses(true)
+            .http1_allow_spaces_after_header_name_in_responses(true)
+            .http1_max_headers(MAX_HEADERS)
+            .http1_max_buf_size(MAX_HEADER_BYTES as usize)
+            .http2_max_header_list_size(MAX_HEADER_BYTES)
             .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
             .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .build(self)
@@ -216,8 +240,8 @@ impl Connector {
 
         let server = Origin::of(uri);
         let stream = match &self.endpoint {
-            Some(endpoint) => self.route.egress.dial(self.route.network, endpoint, self.timeout).await?,
-            None => self.route.dial(server, &self.tls, self.timeout).await?,
+            Some(endpoint) => self.route.egress.dial(self.route.network, endpoint, self.dial_timeout).await?,
+            None => self.route.dial(server, &self.tls, self.dial_timeout).await?,
         };
         if !server.is_secure || self.route.network == Network::InProcess {
             let is_forwarded = self.route.proxy(server)?.is_some_and(|proxy| proxy.forwards(server));
@@ -228,7 +252,7 @@ impl Connector {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| format!("tls: {host} is not a valid server name"))?;
         let tls = if is_loopback(server.host) { &self.local_tls } else { &self.tls };
-        match timeout(self.timeout, tls.connect(name, stream)).await {
+        match timeout(self.handshake_timeout, tls.connect(name, stream)).await {
             Ok(Ok(stream)) => {
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                 Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false, is_http2 })
@@ -273,7 +297,8 @@ impl hyper::rt::Read for BackendStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
         // Yield to the scheduler here, because hyper would skip an endless series of 1xx responses without yielding.
         ready!(scheduler::poll_proceed(cx));
-        match ready!(Pin::new(&mut self.io).poll_read(cx, buffer)) {
+        let mut limited = TokioIo::new(self.io.inner_mut().take(MAX_READ_BYTES));
+        match ready!(Pin::new(&mut limited).poll_read(cx, buffer)) {
             // Many servers close TLS without `close_notify`. As in Go, that ends a response without a length. hyper notices
             // if any other response is cut off.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),

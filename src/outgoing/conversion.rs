@@ -197,7 +197,7 @@ impl Review {
                 conversion_error("the conversion webhook accepts no supported ConversionReview version".into())
             })?;
         let version = if review.text_at(&["apiVersion"]).ends_with("v1beta1") { "v1beta1" } else { "v1" };
-        Ok((version, review.to_string().into()))
+        Ok((version, format!("{review}\n").into()))
     }
 
     /// Decodes the converted objects.

@@ -18,7 +18,7 @@ use hyper_util::client::legacy::Error as PoolError;
 use kontiki_base::backoff::Backoff;
 use tokio::time::sleep;
 
-use crate::client::{Outgoing, PooledClient};
+use crate::client::{Outgoing, PooledClient, headers};
 
 /// More than a pool's idle connections to one server, because a server restart breaks all of them.
 const MAX_RESENDS: usize = 30;
@@ -29,7 +29,9 @@ const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::f
 pub(crate) struct HasResponded(Arc<AtomicBool>);
 
 /// Sends a request through a pool, and repeats it if it was lost with a connection that the server was closing.
-pub async fn send(pool: &PooledClient, request: Request<Outgoing>) -> Result<Response<Incoming>, PoolError> {
+pub async fn send(pool: &PooledClient, mut request: Request<Outgoing>) -> Result<Response<Incoming>, PoolError> {
+    headers::normalize(&mut request);
+
     // A GET with `Upgrade` can start a command.
     let is_read_only = request.method().is_safe() && !request.headers().contains_key(UPGRADE);
     for pause in BACKOFF.pauses().take(MAX_RESENDS) {

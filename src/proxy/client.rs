@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::metrics::BACKENDS;
+use super::tunnel::is_upgrade;
 use crate::config::KubeletClient;
 
 /// Maximum number of concurrent requests to backends, including open tunnels. Further requests get 429.
@@ -89,6 +90,8 @@ struct TlsMaterial {
 /// The HTTP clients for one [`Via`].
 struct Transport {
     pooled: PooledClient,
+    /// An upgrade can't be resent, so it never uses an idle connection, which the backend may be closing.
+    upgrades: PooledClient,
     downloader: Downloader,
 }
 
@@ -185,7 +188,7 @@ impl Backends {
         }
     }
 
-    /// Sends a request on a pooled connection. The caller must hold a [`Permit`].
+    /// Sends a request. The caller must hold a [`Permit`].
     pub async fn send(
         &self,
         via: Via,
@@ -206,7 +209,8 @@ impl Clients {
         mut request: Request<Outgoing>,
     ) -> std::result::Result<Response<Incoming>, SendError> {
         let transport = self.prepare(via, &mut request);
-        let response = Box::pin(resend::send(&transport.pooled, request)).await;
+        let client = if is_upgrade(request.headers()) { &transport.upgrades } else { &transport.pooled };
+        let response = Box::pin(resend::send(client, request)).await;
         response.map_err(|error| SendError::from(&error)).inspect_err(count_error)
     }
 
@@ -243,19 +247,18 @@ impl Clients {
         let pair = material.identity.as_ref();
         let authority = material.ca_bundle.as_deref();
         let route = Route::to(egress, Network::Cluster);
+        let timeout = config.connect_timeout();
+        let for_upgrades = |tls| route.clone().unpooled(tls, timeout, config.upgrade_handshake_timeout());
         let to_kubelets = |tls: ClientConfig| Transport {
-            downloader: Downloader::new(route.clone(), tls.clone(), config.timeout),
-            pooled: route.clone().pooled(TokioExecutor::new(), tls, config.timeout, MAX_IDLE_CONNECTIONS),
+            upgrades: for_upgrades(tls.clone()),
+            downloader: Downloader::new(route.clone(), tls.clone(), timeout),
+            pooled: route.clone().pooled(TokioExecutor::new(), tls, timeout, MAX_IDLE_CONNECTIONS),
         };
         let pods = Transport {
-            downloader: Downloader::new(route.clone(), tls_config(None, None)?, config.timeout),
+            upgrades: for_upgrades(tls_config(None, None)?),
+            downloader: Downloader::new(route.clone(), tls_config(None, None)?, timeout),
             // Users decide what their pods send, so the connections are charged to them. Those to kubelets are shared.
-            pooled: route.clone().pooled(
-                scheduler::Inherited,
-                tls_config(None, None)?,
-                config.timeout,
-                MAX_IDLE_CONNECTIONS,
-            ),
+            pooled: route.clone().pooled(scheduler::Inherited, tls_config(None, None)?, timeout, MAX_IDLE_CONNECTIONS),
         };
         Ok(Clients {
             cluster,

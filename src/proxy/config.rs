@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The timeout of Go's dialer. kube-apiserver accepts `--kubelet-timeout`, but never applies it.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How to connect to kubelets.
 #[derive(Debug, Clone)]
 pub struct KubeletClient {
@@ -14,8 +17,20 @@ pub struct KubeletClient {
     pub address_types: Vec<String>,
     /// The port for nodes whose status doesn't report one.
     pub port: u16,
-    /// Timeout for connecting.
+    /// Timeout for connecting, and again for the TLS handshake. Zero selects the defaults, which are no shorter than
+    /// kube-apiserver's.
     pub timeout: Duration,
+}
+
+impl KubeletClient {
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        if self.timeout.is_zero() { DEFAULT_TIMEOUT } else { self.timeout }
+    }
+
+    /// The TLS handshake timeout of exec, attach and other upgrades. By default, they wait as long as their client does.
+    pub(crate) fn upgrade_handshake_timeout(&self) -> Duration {
+        if self.timeout.is_zero() { Duration::MAX } else { self.timeout }
+    }
 }
 
 impl Default for KubeletClient {
@@ -27,7 +42,7 @@ impl Default for KubeletClient {
                 .map(Into::into)
                 .into(),
             port: 10250,
-            timeout: Duration::from_secs(5),
+            timeout: Duration::ZERO,
         }
     }
 }

@@ -1,18 +1,20 @@
 //! A reverse proxy that behaves like kube-apiserver's: it removes hop-by-hop headers, and rewrites links and redirects
 //! to lead through the proxy.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT,
-    HOST, HeaderName, HeaderValue, LOCATION, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
-    UPGRADE,
+    HOST, HeaderName, HeaderValue, LOCATION, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+    USER_AGENT,
 };
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use http_body_util::Either;
+use hyper::ext::ReasonPhrase;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::body::Body;
 use kontiki_outgoing::client::Outgoing;
@@ -28,26 +30,30 @@ use super::{ClientRequest, Destination};
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(super) const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
-/// Hop-by-hop headers (RFC 9110, section 7.6.1, and those that Go's reverse proxy adds).
-const HOP_BY_HOP_HEADERS: [HeaderName; 9] = [
+/// Hop-by-hop headers (RFC 9110, section 7.6.1, and those that Go's reverse proxy adds). `Trailer` is forwarded, because
+/// hyper sends only the trailers that it announces.
+const HOP_BY_HOP_HEADERS: [HeaderName; 8] = [
     CONNECTION,
     HeaderName::from_static("proxy-connection"),
     HeaderName::from_static("keep-alive"),
     PROXY_AUTHENTICATE,
     PROXY_AUTHORIZATION,
     TE,
-    TRAILER,
     TRANSFER_ENCODING,
     UPGRADE,
 ];
 
+/// The elements of a header that is a comma-separated list.
+fn list_elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim)
+}
+
 /// Removes hop-by-hop headers, including those that `Connection` names.
 pub(super) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
-    let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named: Vec<&str> = named.flat_map(|value| value.split(',')).map(str::trim).collect();
-    let kept = |name: &HeaderName| {
-        !HOP_BY_HOP_HEADERS.contains(name) && !named.iter().any(|named| named.eq_ignore_ascii_case(name.as_str()))
-    };
+    let named = list_elements(headers, CONNECTION).filter(|name| headers.contains_key(*name));
+    let named: HashSet<String> = named.map(str::to_ascii_lowercase).collect();
+    let kept = |name: &HeaderName| !HOP_BY_HOP_HEADERS.contains(name) && !named.contains(name.as_str());
     let mut forwarded = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers.iter().filter(|(name, _)| kept(name)) {
         forwarded.append(name, value.clone());
@@ -69,9 +75,11 @@ pub(super) fn forwarded_headers(client: &ClientRequest) -> HeaderMap {
     let mut headers = without_hop_by_hop(&client.headers);
     // Reading the body sends `100 Continue` to the client, and the body is read as soon as the backend accepts it.
     headers.remove(EXPECT);
-    if client.headers.get_all(TE).iter().any(|value| value.as_bytes().eq_ignore_ascii_case(b"trailers")) {
+    if list_elements(&client.headers, TE).any(|coding| coding.eq_ignore_ascii_case("trailers")) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
+    // Suppresses the default user agent.
+    headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(""));
     add_forwarded_for(&mut headers, client.address);
     headers
 }
@@ -79,12 +87,21 @@ pub(super) fn forwarded_headers(client: &ClientRequest) -> HeaderMap {
 impl Backends {
     /// Forwards a request and returns the backend's response. `prefix` is the path of the proxy without a trailing
     /// slash; the backend's own paths follow it.
-    pub async fn forward(&self, client: ClientRequest, target: Destination, prefix: &str) -> Result<Response<Body>> {
-        if is_upgrade(&client.headers) {
-            return self.upgrade(client, target).await;
+    pub async fn forward(
+        &self,
+        client: ClientRequest,
+        mut target: Destination,
+        prefix: &str,
+    ) -> Result<Response<Body>> {
+        let is_upgrade = is_upgrade(&client.headers);
+        if target.path.is_empty() {
+            if !is_upgrade && matches!(client.method, Method::GET | Method::HEAD) {
+                return Ok(redirect_to_root(&client));
+            }
+            target.path.push('/');
         }
-        if target.path.is_empty() && matches!(client.method, Method::GET | Method::HEAD) {
-            return Ok(redirect_to_root(&client));
+        if is_upgrade {
+            return self.upgrade(client, target).await;
         }
 
         let mut headers = forwarded_headers(&client);
@@ -135,7 +152,10 @@ impl Backends {
             headers.remove(cors_header);
         }
         // Responses are only for users who may use the proxy, so shared caches must not store them.
-        headers.append(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+        for directives in head.headers.get_all(CACHE_CONTROL) {
+            headers.append(CACHE_CONTROL, directives.clone());
+        }
 
         let redirect = headers.get(LOCATION).and_then(|location| location.to_str().ok()).map(str::to_owned);
         let rewritten = redirect.as_deref().and_then(|location| links.rewrite(location));
@@ -154,6 +174,7 @@ impl Backends {
         };
 
         head.headers = headers;
+        head.extensions.remove::<ReasonPhrase>();
         // A backend's HTTP/1.0 would turn chunked encoding off, without which an aborted response looks complete.
         head.version = Version::HTTP_11;
         Response::from_parts(head, body)

@@ -169,6 +169,6 @@ pub fn write_close(output: &mut BytesMut, code: CloseCode) {
     write(output, CLOSE, &[&u16::from(code).to_be_bytes()]);
 }
 
-fn write_header(output: &mut BytesMut, header: &FrameHeader, length: u64) {
+pub fn write_header(output: &mut BytesMut, header: &FrameHeader, length: u64) {
     header.format(length, &mut output.writer()).expect("writing to memory can't fail");
 }

@@ -37,7 +37,7 @@ use std::net::IpAddr;
 
 use http::header::{AUTHORIZATION, COOKIE, HOST, HeaderName, HeaderValue};
 use http::request::Parts;
-use http::{HeaderMap, Method, Uri};
+use http::{HeaderMap, Method, Uri, Version};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -116,7 +116,8 @@ fn backend_headers(head: &Parts) -> HeaderMap {
 
     // In HTTP/2, each cookie can have a header of its own. Many backends only read one.
     let cookies: Vec<&[u8]> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    if cookies.len() > 1
+    if head.version == Version::HTTP_2
+        && cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
         headers.insert(COOKIE, joined);
@@ -179,13 +180,17 @@ impl Destination {
         self.with_body(method, headers, Either::Right(Full::default()))
     }
 
-    fn with_body(&self, method: Method, headers: HeaderMap, body: Outgoing) -> Result<http::Request<Outgoing>> {
+    fn with_body(&self, method: Method, mut headers: HeaderMap, body: Outgoing) -> Result<http::Request<Outgoing>> {
         let url = self.url();
         let uri = url.parse::<Uri>().map_err(|error| ApiError::bad_request(format!("parse {url:?}: {error}")))?;
         // In `10.0.0.1:80@127.0.0.1` the host is not the one whose address was checked.
         let has_same_authority = uri.authority().is_some_and(|parsed| parsed.as_str() == self.authority);
         if !has_same_authority || self.authority.contains('@') {
             return Err(ApiError::bad_request(format!("parse {url:?}: invalid host")));
+        }
+
+        if let Ok(host) = HeaderValue::from_str(&self.authority) {
+            headers.entry(HOST).or_insert(host);
         }
 
         let mut request = http::Request::new(body);
@@ -222,7 +227,8 @@ mod tests {
 
     #[test]
     fn headers_of_http2_are_converted_without_credentials() {
-        let request = http::Request::get("https://api.example/").header(AUTHORIZATION, "Bearer t");
+        let request =
+            http::Request::get("https://api.example/").version(Version::HTTP_2).header(AUTHORIZATION, "Bearer t");
         let request = request.header(COOKIE, "a=1").header("x-remote-user", "admin").header(COOKIE, "b=2");
         let converted = backend_headers(&request.body(()).unwrap().into_parts().0);
         assert_eq!((converted.len(), &converted[HOST]), (2, &HeaderValue::from_static("api.example")));

@@ -46,6 +46,9 @@ pub enum End {
     InvalidInput(io::Error),
     #[error("{0}")]
     ConnectFailed(String),
+    /// The backend answered the upgrade request with this error body.
+    #[error("unable to upgrade connection: {0}")]
+    Rejected(String),
     /// Only the protocol knows whether the backend had finished.
     #[error("the backend closed the stream")]
     BackendClosed,
@@ -330,7 +333,7 @@ async fn send_last(peer: &mut impl Duplex, data: BytesMut) -> io::Result<()> {
 
 /// Sends the last data, and waits for the peer to close. If input reached a closed socket, the kernel would reset the
 /// connection and discard the data that the peer has not read yet.
-async fn close(mut peer: impl Duplex, data: BytesMut) {
+pub async fn close(mut peer: impl Duplex, data: BytesMut) {
     if send_last(&mut peer, data).await.is_err() {
         return;
     }

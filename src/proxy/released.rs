@@ -1,6 +1,8 @@
 //! The functions of the first release that have other names now, or that use the egress of the whole process.
 #![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
+pub mod websocket;
+
 use kontiki_api::error::Result;
 use kontiki_base::config::ConfigError;
 use kontiki_limits::long_running::Running;

@@ -167,7 +167,7 @@ async fn spdy_connection(mut response: Response<Incoming>) -> std::result::Resul
     let body = http_body_util::Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
     let text = body.map(|body| body.to_bytes()).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    Err(End::ConnectFailed(format!("unable to upgrade connection: {}", text.trim())))
+    Err(End::Rejected(text.trim().to_owned()))
 }
 
 #[cfg(test)]

@@ -1,36 +1,41 @@
 //! The WebSocket handshake, and the WebSockets of watches. `pump` runs the WebSockets that lead to a backend.
 
-use std::pin::pin;
+use std::convert::Infallible;
+use std::io::{self, Cursor};
+use std::ops::ControlFlow;
+use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-use futures_util::stream::{SplitSink, SplitStream};
-use futures_util::{SinkExt, Stream, StreamExt};
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
 use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::body::Body;
+use kontiki_limits::rope::Rope;
 use kontiki_limits::scheduler;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio_tungstenite::WebSocketStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
-use super::pump::CLOSE_TIMEOUT;
+use super::frames::{self, BINARY, ClientReader, TEXT};
+use super::pump::{self, CLOSE_TIMEOUT, End};
+#[allow(deprecated)]
+pub use super::released::websocket::{Receiver, Sender, Socket, close, open, serve};
 use super::tunnel::is_upgrade;
 
-pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
-pub type Sender = SplitSink<Socket, Message>;
-pub type Receiver = SplitStream<Socket>;
-
-const READ_BUFFER_BYTES: usize = 4 << 10;
-/// Maximum size of a client's message, in bytes.
-const MAX_MESSAGE_BYTES: usize = 4 << 20;
+/// The client of a watch sends only control frames.
+const READ_BUFFER_BYTES: usize = 256;
 
 /// The subprotocols that a client offers, or `None` if the request isn't a WebSocket handshake.
 pub fn offered(headers: &HeaderMap) -> Option<Vec<String>> {
@@ -64,52 +69,99 @@ pub fn accept(headers: &HeaderMap, protocol: &str) -> Result<Response<Body>> {
     Ok(response)
 }
 
-/// Opens the server side of the WebSocket, or returns `None` if the client has disconnected.
-pub async fn open(upgrade: OnUpgrade) -> Option<Socket> {
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .write_buffer_size(0)
-        .max_message_size(Some(MAX_MESSAGE_BYTES))
-        .max_frame_size(Some(MAX_MESSAGE_BYTES));
-    Some(WebSocketStream::from_raw_socket(TokioIo::new(upgrade.await.ok()?), Role::Server, Some(config)).await)
+/// Returns response extensions that make hyper write `Sec-WebSocket-Accept` instead of `Sec-Websocket-Accept`. Simple clients
+/// compare the name with the spelling of RFC 6455.
+#[doc(hidden)]
+pub async fn header_spelling() -> Extensions {
+    static SPELLING: OnceCell<Option<Extensions>> = OnceCell::const_new();
+    SPELLING.get_or_init(record_header_spelling).await.clone().unwrap_or_default()
 }
 
-/// Opens a WebSocket and sends messages to the client, until there are no more or the client closes the WebSocket. Ignores
-/// all messages from the client, except the closing handshake.
-pub fn serve(upgrade: OnUpgrade, messages: impl Stream<Item = Message> + Send + 'static) {
+/// hyper's type for header spellings is private. The only way to get one is to let hyper parse a message.
+async fn record_header_spelling() -> Option<Extensions> {
+    const MESSAGE: &[u8] = b"GET / HTTP/1.0\r\n\
+        Sec-WebSocket-Accept:\r\nSec-WebSocket-Protocol:\r\nSec-WebSocket-Extensions:\r\n\r\n";
+
+    let recorded = Arc::new(OnceLock::new());
+    let recorder = recorded.clone();
+    let service = service_fn(move |request: Request<Incoming>| {
+        recorder.get_or_init(|| request.into_parts().0.extensions);
+        std::future::ready(Ok::<_, Infallible>(Response::new(String::new())))
+    });
+    let io = TokioIo::new(tokio::io::join(Cursor::new(MESSAGE.to_vec()), tokio::io::sink()));
+    let connection = http1::Builder::new().preserve_header_case(true).half_close(true).serve_connection(io, service);
+    connection.await.ok()?;
+    recorded.get().cloned()
+}
+
+/// Sends each message in one frame, until there are no more or the client closes the WebSocket. Ignores the client's messages.
+///
+/// kube-apiserver never fragments a message, and the Java client fabric8 stalls on a fragment.
+#[doc(hidden)]
+pub fn send_messages(upgrade: OnUpgrade, is_text: bool, messages: impl Stream<Item = Rope> + Send + 'static) {
+    let header = FrameHeader { opcode: if is_text { TEXT } else { BINARY }, ..FrameHeader::default() };
+    let messages = messages.boxed();
     scheduler::spawn(async move {
-        let Some(socket) = open(upgrade).await else { return };
-        let (mut to_client, mut from_client) = socket.split();
-        let mut messages = pin!(messages.map(Ok));
-        let closed = async { while let Some(Ok(_)) = from_client.next().await {} };
-        tokio::select! {
-            _ = to_client.send_all(&mut messages) => {}
-            () = closed => {}
+        let Ok(mut client) = upgrade.await.map(TokioIo::new) else { return };
+        if let Ok(close_frame) = send_until_closed(&mut client, header, messages).await {
+            // Boxed, because every idle watch would have room for this future.
+            let _ = Box::pin(timeout(CLOSE_TIMEOUT, pump::close(client, close_frame))).await;
         }
-        close(to_client, from_client).await;
     });
 }
 
-/// Sends a close frame, and waits for the client's. Shuts down our side of the connection in between, because some clients
-/// read until EOF and never reply.
-pub async fn close<S>(mut sender: SplitSink<WebSocketStream<S>, Message>, receiver: SplitStream<WebSocketStream<S>>)
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let normal = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
-    let close = async {
-        sender.send(Message::Close(Some(normal))).await.ok()?;
-        let mut socket = sender.reunite(receiver).ok()?;
-        socket.get_mut().shutdown().await.ok()?;
-        while let Some(Ok(_)) = socket.next().await {}
-        Some(())
+/// Sends the messages and answers pings. Returns the last bytes for the client, which end with a close frame.
+async fn send_until_closed(
+    client: &mut TokioIo<Upgraded>,
+    header: FrameHeader,
+    mut messages: BoxStream<'static, Rope>,
+) -> io::Result<BytesMut> {
+    let mut reader = ClientReader::default();
+    let mut input = [0; READ_BUFFER_BYTES];
+    loop {
+        let mut output = BytesMut::new();
+        let mut payload = Rope::default();
+        tokio::select! {
+            message = messages.next() => {
+                let Some(message) = message else {
+                    frames::write_close(&mut output, CloseCode::Normal);
+                    return Ok(output);
+                };
+                frames::write_header(&mut output, &header, message.remaining() as u64);
+                payload = message;
+            }
+            read = client.read(&mut input) => {
+                if answer_input(&mut reader, &input[..read.unwrap_or(0)], &mut output).is_break() {
+                    return Ok(output);
+                }
+            }
+        }
+        client.write_all_buf(&mut Buf::chain(output, payload)).await?;
+        client.flush().await?;
+    }
+}
+
+/// Answers the client's control frames. Breaks after writing a close frame. Empty `input` is the end of the connection.
+fn answer_input(reader: &mut ClientReader, input: &[u8], output: &mut BytesMut) -> ControlFlow<()> {
+    reader.push(input);
+    let code = loop {
+        match reader.next_data(output) {
+            Ok(Some(_ignored)) => {}
+            Ok(None) if input.is_empty() => break CloseCode::Normal,
+            Ok(None) => return ControlFlow::Continue(()),
+            Err(End::ClientLeft) => return ControlFlow::Break(()),
+            Err(_) => break CloseCode::Protocol,
+        }
     };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    frames::write_close(output, code);
+    ControlFlow::Break(())
 }
 
 #[cfg(test)]
+#[allow(deprecated)]
 mod tests {
-    use tokio::io::AsyncReadExt;
+    use tokio_tungstenite::WebSocketStream;
+    use tokio_tungstenite::tungstenite::protocol::Role;
 
     use super::*;
 

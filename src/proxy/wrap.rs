@@ -7,6 +7,9 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use super::frames::{self, BINARY, ClientReader, TEXT};
 use super::pump::{End, Outcome, Output, Protocol};
 
+/// The size of kube-apiserver's log messages. Clients may reject much larger ones.
+const MAX_LOG_MESSAGE_BYTES: usize = 2048;
+
 /// What the WebSocket carries. Only port forwarding passes client data to the backend.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Content {
@@ -25,15 +28,22 @@ impl WebSocketWrapper {
     pub fn new(content: Content) -> WebSocketWrapper {
         WebSocketWrapper { content, client: ClientReader::default() }
     }
+
+    fn write_message(&self, data: &[u8], output: &mut Output) {
+        match self.content {
+            Content::Base64Logs => frames::write(&mut output.to_client, TEXT, &[STANDARD.encode(data).as_bytes()]),
+            Content::Logs | Content::PortForward => frames::write(&mut output.to_client, BINARY, &[data]),
+        }
+    }
 }
 
 impl Protocol for WebSocketWrapper {
     fn start(&mut self, output: &mut Output) -> Result<(), End> {
-        match self.content {
-            // An empty message tells the client that the connection is established, even if there are no logs yet.
-            Content::Logs | Content::Base64Logs => self.backend_sent(&[], output),
-            Content::PortForward => Ok(()),
+        // An empty message tells the client that the connection is established, even if there are no logs yet.
+        if self.content != Content::PortForward {
+            self.write_message(&[], output);
         }
+        Ok(())
     }
 
     fn client_sent(&mut self, data: &[u8], output: &mut Output) -> Result<(), End> {
@@ -47,9 +57,9 @@ impl Protocol for WebSocketWrapper {
     }
 
     fn backend_sent(&mut self, data: &[u8], output: &mut Output) -> Result<(), End> {
-        match self.content {
-            Content::Base64Logs => frames::write(&mut output.to_client, TEXT, &[STANDARD.encode(data).as_bytes()]),
-            Content::Logs | Content::PortForward => frames::write(&mut output.to_client, BINARY, &[data]),
+        let max_bytes = if self.content == Content::PortForward { usize::MAX } else { MAX_LOG_MESSAGE_BYTES };
+        for message in data.chunks(max_bytes) {
+            self.write_message(message, output);
         }
         Ok(())
     }

@@ -8,7 +8,8 @@
 //! This wrapper hides the first PING answer from h2 and sends the same PING again. A client that answers the second
 //! PING has processed the GOAWAY before, however long it was stalled.
 //!
-//! Because the wrapper sees all frames, it also reports pings and their answers for the detection of dead clients.
+//! Because the wrapper sees all frames, it also reports pings and their answers for the detection of dead clients, and
+//! unfinished header blocks for their memory limit.
 
 use std::io;
 use std::pin::Pin;
@@ -17,6 +18,8 @@ use std::task::{Context, Poll, ready};
 
 use kontiki_limits::liveness::Traffic;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::large_headers::HeaderBlocks;
 
 /// A frame header has 3 bytes of payload length, the type, the flags and 4 bytes of stream ID.
 const HEADER_BYTES: usize = 9;
@@ -106,6 +109,7 @@ pub struct ConfirmedGoaway<S> {
     /// Bytes that were read while looking for the answer.
     read: Vec<u8>,
     traffic: Arc<Traffic>,
+    header_blocks: Option<HeaderBlocks>,
 }
 
 impl<S> ConfirmedGoaway<S> {
@@ -121,7 +125,12 @@ impl<S> ConfirmedGoaway<S> {
             outgoing: FrameScanner::new(),
             state: State::Open,
             read: Vec::new(),
+            header_blocks: None,
         }
+    }
+
+    pub(super) fn limiting(self, header_blocks: HeaderBlocks) -> ConfirmedGoaway<S> {
+        ConfirmedGoaway { header_blocks: Some(header_blocks), ..self }
     }
 
     /// Tracks the frames that were sent, to notice the first GOAWAY and the PING after it.
@@ -148,6 +157,9 @@ impl<S> ConfirmedGoaway<S> {
         self.incoming.scan(bytes, |frame| {
             if matches!(frame, &[_, _, _, PING, flags, ..] if flags & ACK != 0) {
                 self.traffic.record_ping_answer();
+            }
+            if let Some(header_blocks) = &mut self.header_blocks {
+                header_blocks.observe(frame);
             }
         });
     }
@@ -204,6 +216,9 @@ impl<S: AsyncWrite + Unpin> ConfirmedGoaway<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ConfirmedGoaway<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if let Some(header_blocks) = &mut this.header_blocks {
+            header_blocks.update_claim()?;
+        }
         while this.read.is_empty() && matches!(this.state, State::AwaitingAnswer { .. }) {
             let mut bytes = [0; READ_BUFFER_BYTES];
             let mut part = ReadBuf::new(&mut bytes);

@@ -4,6 +4,7 @@
 
 pub mod aggregator;
 pub mod browsers;
+mod chunks;
 mod coalesce;
 pub mod config;
 pub mod diagnostics;
@@ -16,6 +17,7 @@ pub mod health;
 pub mod history;
 pub mod isolation;
 pub mod keys;
+mod large_headers;
 pub mod listen;
 pub mod members;
 pub mod memory;

@@ -6,7 +6,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use kontiki_limits::connections::{Connection, Connections, Slot};
 use kontiki_limits::liveness::MAX_PAUSE_SECONDS;
 use kontiki_limits::scheduler;
 use kontiki_limits::woken::WhenWoken;
+use kontiki_proxy::websocket;
 use kontiki_virtual_ip::clients::{CHECK_BYTES, CHECK_NAME, Clients, Entry};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
@@ -36,13 +37,15 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::chunks::WholeEvents;
 use super::coalesce::{Coalesced, MAX_BUFFERED_BYTES};
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle_tracked;
 use super::health;
+use super::large_headers::{self, HeaderBlocks};
 use super::outgoing::{Outgoing, Tracked};
 use super::socket::Socket;
-use super::target::{Targets, Tickets};
+use super::target::{HYPER_HEAD_BYTES, HYPER_HEADERS, Targets, Tickets};
 use crate::Server;
 use crate::metrics::METRICS;
 
@@ -58,9 +61,6 @@ const LEAVING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that clients have to send a request that they may have begun before the shutdown: the first one on a
 /// connection, or any one in HTTP/1, which can't announce the end of a connection otherwise.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
-const HEADER_BYTES: usize = 64 << 10;
-/// In HTTP/1, which remote commands need. Proxies send each group of a user in a header of its own.
-const MAX_HEADERS: usize = 1_000;
 /// HTTP/2 flow control windows: unread bytes of a request, and of all requests of a connection.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 2 << 20;
@@ -95,6 +95,7 @@ async fn accept_clients(
     connections: Connections,
     clients: Vec<Arc<Clients>>,
 ) {
+    LazyLock::force(&large_headers::REJECTED);
     kontiki_base::tasks::spawn("closes unread connections", &server.stopping, connections.clone().end_unread());
     let guard = crate::memory::guard_sockets(server.clone(), connections.clone());
     kontiki_base::tasks::spawn("measures socket buffers", &server.stopping, guard);
@@ -270,11 +271,14 @@ async fn serve_http2(
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(SEND_BUFFER)
-        .max_header_list_size(HEADER_BYTES as u32)
+        .max_header_list_size(slot.connection.header_budget().max_bytes as u32)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
     let client = &slot.connection;
-    let io = TokioIo::new(ConfirmedGoaway::reporting_pings(stream.clone(), client.traffic().clone()));
+    let io = TokioIo::new(
+        ConfirmedGoaway::reporting_pings(stream.clone(), client.traffic().clone())
+            .limiting(HeaderBlocks::new(client.header_budget().clone())),
+    );
     let handler = service(server.clone(), peer, client.clone());
     let handler = service_fn(|request| {
         // As in kube-apiserver, any request counts. Those in progress continue, including watches.
@@ -344,7 +348,7 @@ async fn serve_http1(
     // This timeout would begin while the end of the previous response is still buffered. `until_idle` replaces it.
     builder.header_read_timeout(None);
     // Scripts search responses for headers as Go spells them, such as `Audit-Id`.
-    builder.max_buf_size(HEADER_BYTES).max_headers(MAX_HEADERS).title_case_headers(true);
+    builder.max_buf_size(HYPER_HEAD_BYTES).max_headers(HYPER_HEADERS).title_case_headers(true);
     let client = slot.connection.clone();
     let handler = service(server, peer, client.clone());
     let tickets = Tickets::default();
@@ -352,18 +356,22 @@ async fn serve_http1(
         tickets.redeem(&mut request);
         let token = graceful_close.token.clone();
         let client = client.clone();
+        let tickets = tickets.clone();
         let responding = handler(request);
         async move {
             let mut response = responding.await?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 client.stays_in_use();
+                tickets.keep_until_closed(response.body_mut().header_claim.take());
+                let spelling = Box::pin(websocket::header_spelling()).await;
+                response.extensions_mut().extend(spelling);
             } else if token.is_cancelled() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, std::convert::Infallible>(response)
+            Ok::<_, std::convert::Infallible>(WholeEvents::wrap(response))
         }
     });
-    let io = TokioIo::new(Targets::new(SlottedStream::new(stream, slot), tickets.clone(), client.long_lines()));
+    let io = TokioIo::new(Targets::of_client(SlottedStream::new(stream, slot), tickets.clone(), &client));
     let mut connection = std::pin::pin!(builder.serve_connection(io, closing_handler).with_upgrades());
     let mut idle = WhenWoken::new(until_idle(&client));
     tokio::select! {
@@ -407,14 +415,15 @@ fn service(
     peer: Arc<Peer>,
     client: Arc<Connection>,
 ) -> impl Fn(Request<Incoming>) -> ResponseFuture {
-    move |request| {
+    move |mut request| {
+        let header_claim = large_headers::admit(client.header_budget(), &mut request);
         let server = server.clone();
         let peer = peer.clone();
         let in_flight = client.begin(health::is_check(request.uri().path()));
         Box::pin(async move {
             in_flight.connection().follow().await;
             let (response, sending, tracker) = handle_tracked(server, peer, in_flight.connection(), request).await;
-            Ok(response.map(|body| Tracked { body: Outgoing::new(body, in_flight, sending), tracker }))
+            Ok(response.map(|body| Tracked { body: Outgoing::new(body, in_flight, sending), tracker, header_claim }))
         })
     }
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use kontiki_limits::connections::InFlight;
 use kontiki_limits::memory::Kind;
+use kontiki_limits::usage::Claim;
 
 use crate::metrics::{METRICS, Sending};
 use crate::top::Tracker;
@@ -29,6 +30,10 @@ pub struct Outgoing {
 impl Outgoing {
     pub fn new(body: Body, request: InFlight, sending: Sending) -> Outgoing {
         Outgoing { body, rest: Bytes::new(), request, sending }
+    }
+
+    pub(crate) fn is_watch(&self) -> bool {
+        matches!(self.body, Body::Watch(_))
     }
 }
 
@@ -69,6 +74,8 @@ impl http_body::Body for Outgoing {
 pub(crate) struct Tracked {
     pub body: Outgoing,
     pub tracker: Tracker,
+    /// The memory for large request headers. A watch keeps the groups that they name.
+    pub header_claim: Option<Claim>,
 }
 
 impl http_body::Body for Tracked {
@@ -76,7 +83,7 @@ impl http_body::Body for Tracked {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Tracked { body, tracker } = self.get_mut();
+        let Tracked { body, tracker, .. } = self.get_mut();
         tracker.meter.poll_body(
             || Pin::new(body).poll_frame(cx),
             |polled| match polled {

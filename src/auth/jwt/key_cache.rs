@@ -18,8 +18,8 @@ use crate::metrics::METRICS;
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two fetches while the issuer can't be reached. It starts with a second.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for a request whose token needs new keys.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a request whose token needs new keys. kube-apiserver waits as long for an issuer.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time between two fetches, whatever the issuer suggests.
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of tokens that wait for new keys. Anybody can send such tokens.

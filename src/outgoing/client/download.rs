@@ -34,13 +34,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tower_service::Service;
 
-use super::{BackendStream, ConnectError, Connector, Route, SendError};
+use super::{BackendStream, ConnectError, Connector, MAX_HEADER_BYTES, MAX_HEADERS, Route, SendError, headers};
 use crate::egress::Duplex;
 
 /// The flow control window, which is the most that is buffered for a paused reader.
 const WINDOW_BYTES: u32 = 256 << 10;
 const MAX_CHUNK_BYTES: usize = 32 << 10;
-const MAX_HEADER_BYTES: u32 = 64 << 10;
 /// Maximum number of bytes that h2 decodes before its frames are collected.
 const READ_BYTES: usize = 8 << 10;
 /// Memory that h2 may use for small frames before it ends the connection. Enough for several reads of one-byte frames.
@@ -114,16 +113,25 @@ async fn send_http1(stream: BackendStream, mut request: Request<()>) -> Result<R
         request.headers_mut().entry(HOST).or_insert(host);
     }
     *request.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();
+    let mut request = request.map(|()| Empty::<Bytes>::new());
+    headers::normalize(&mut request);
 
     let mut builder = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = builder.max_buf_size(MAX_HEADER_BYTES as usize).handshake(stream).await?;
+    builder
+        .title_case_headers(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_HEADER_BYTES as usize);
+    let (mut sender, connection) = builder.handshake(stream).await?;
     scheduler::spawn(connection);
-    let response = sender.send_request(request.map(|()| Empty::<Bytes>::new())).await?;
+    let response = sender.send_request(request).await?;
     Ok(response.map(remote_body))
 }
 
 /// Sends a request, and spawns a task that drives the connection and feeds the response body.
 async fn send_http2(stream: impl Duplex + 'static, mut request: Request<()>) -> Result<Response<Body>, DownloadError> {
+    headers::default_user_agent(request.headers_mut(), "Go-http-client/2.0");
     // In HTTP/2, the authority replaces the Host header.
     if let Some(host) = request.headers_mut().remove(HOST) {
         let mut uri = request.uri().clone().into_parts();

@@ -41,7 +41,8 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
 /// for hours. Nothing else reveals that their node is gone, and firewalls forget silent connections.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Go's default. With Linux's nine probes, a connection survives a network outage of over two minutes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Where a server is. `EgressSelectorConfiguration` can give the first two a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -2,7 +2,8 @@
 
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, OpCode};
 
-use super::{ERROR, failure_status};
+use super::ERROR;
+use super::status::failure_status;
 use crate::frames;
 use crate::pump::{End, Outcome, Output, Protocol};
 use crate::spdy::{self, Kind};

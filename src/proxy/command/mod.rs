@@ -7,16 +7,13 @@
 //! `translator` ensures that when it translates WebSocket to SPDY, and `guard` when client and kubelet speak the same protocol.
 
 mod guard;
+mod status;
 #[cfg(test)]
 mod tests;
 mod translator;
 
-use kontiki_api::error::ApiError;
-
 pub use guard::{SpdyGuard, WebSocketGuard};
 pub use translator::Translator;
-
-use super::pump::End;
 
 /// The first protocol version that always sends an exit status.
 pub const V4: &str = "v4.channel.k8s.io";
@@ -31,12 +28,3 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 /// Closes the channel in the second byte.
 const CLOSE: u8 = 255;
-
-/// The status of a command whose stream has ended without an exit status, as JSON.
-fn failure_status(end: &End) -> Vec<u8> {
-    let message = match end {
-        End::ConnectFailed(message) => message.clone(),
-        end => format!("the command's exit status is unknown: {end}"),
-    };
-    ApiError::internal(message).to_status().to_string().into_bytes()
-}

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::Streams;
-use crate::pump::{self, Protocol};
+use crate::pump::{self, End, Protocol};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SUCCESS: &[u8] = br#"{"status":"Success"}"#;

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kontiki_api::error::ApiError;
-use kontiki_api::object::Fields;
-use serde_json::Value;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use super::{CLOSE, ERROR, RESIZE, STDERR, STDIN, STDOUT, failure_status};
+use super::status::{failure_status, translated_status};
+use super::{CLOSE, ERROR, RESIZE, STDERR, STDIN, STDOUT};
 use crate::Streams;
 use crate::frames::{self, BINARY, ClientReader, Piece};
 use crate::metrics::BACKENDS;
@@ -17,7 +15,9 @@ use crate::spdy::{self, Kind, StreamOpener};
 
 /// Maximum size of the exit status that a kubelet sends, in bytes.
 const MAX_STATUS_BYTES: usize = 64 << 10;
-/// The kubelet must accept the streams within this many ping intervals: 30 seconds, as in kube-apiserver.
+/// The most output that kube-apiserver puts into one message.
+const MAX_OUTPUT_BYTES: usize = 32 << 10;
+/// The kubelet must accept each stream within this many ping intervals: 30 seconds, as in kube-apiserver.
 const MAX_PINGS_UNTIL_ACCEPTED: u32 = 6;
 
 /// A WebSocket channel and its SPDY stream.
@@ -106,8 +106,10 @@ impl Translator {
         }
         match channel.number {
             ERROR if self.status.len() < MAX_STATUS_BYTES => self.status.extend_from_slice(data),
-            STDOUT | STDERR if !data.is_empty() => {
-                frames::write(&mut output.to_client, BINARY, &[&[channel.number], data]);
+            STDOUT | STDERR => {
+                for message in data.chunks(MAX_OUTPUT_BYTES) {
+                    frames::write(&mut output.to_client, BINARY, &[&[channel.number], message]);
+                }
             }
             _ => {}
         }
@@ -124,11 +126,7 @@ impl Translator {
         if self.status.is_empty() || self.kubelet.is_in_data_frame() {
             return None;
         }
-        let status = match serde_json::from_slice::<Value>(&self.status) {
-            Ok(status) if !status.text_at(&["status"]).is_empty() => status,
-            _ => ApiError::internal(String::from_utf8_lossy(&self.status)).to_status(),
-        };
-        Some(status.to_string().into_bytes())
+        Some(translated_status(&self.status))
     }
 }
 
@@ -200,7 +198,9 @@ impl Protocol for Translator {
         let odd_id = (self.pings_sent << 1) | 1;
         spdy::write_ping(&mut output.to_backend, odd_id);
         self.pings_sent = self.pings_sent.wrapping_add(1);
-        if self.unaccepted_streams > 0 && self.pings_sent >= MAX_PINGS_UNTIL_ACCEPTED {
+
+        let accepted_streams = (self.channels.len() - self.unaccepted_streams) as u32;
+        if self.unaccepted_streams > 0 && self.pings_sent >= (accepted_streams + 1) * MAX_PINGS_UNTIL_ACCEPTED {
             return Err(End::ConnectFailed("timed out waiting for the kubelet to accept the streams".into()));
         }
         Ok(())

@@ -84,7 +84,8 @@ impl Aggregator {
         let server = ApiServer { client: pinned, host: remote.host(), endpoint };
         let query = encode_query(query.pairs().map(|(name, value)| (name, value.to_owned())).collect());
         let response = self.context.backends.delegate(client, &server, info.path.clone(), query, headers);
-        if info.is_resource {
+        let is_discovery = info.path.trim_end_matches('/') == service.path();
+        if !is_discovery {
             return response.await;
         }
         // Clients fetch the discovery documents of all servers first, so one slow server would delay every client.

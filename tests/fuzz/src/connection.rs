@@ -1,12 +1,15 @@
-//! The HTTP/2 frames around the end of a connection.
+//! HTTP/1 request heads, and the HTTP/2 frames around the end of a connection.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use kontiki_server::goaway::ConfirmedGoaway;
+use kontiki_server::target::{Targets, Tickets};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Semaphore;
 
 use crate::source::Source;
 
@@ -145,4 +148,26 @@ pub fn goaway(bytes: &[u8]) {
         Some(_) if server == said[..written] => assert!(!ends.contains(&written)),
         Some(_) => assert!(ends[ASKED..].iter().filter(|end| **end <= written).any(again)),
     }
+}
+
+/// The first byte decides how many bytes arrive at a time, which must not affect how the rest is rewritten.
+pub fn request_heads(bytes: &[u8]) {
+    let mut source = Source(bytes);
+    let piece = 1 + source.byte();
+    let rewrite = |piece: usize| {
+        let wire = Wire { client: Cell::new(source.0), server: RefCell::default(), piece: Cell::new(piece) };
+        let mut connection = Targets::new(&wire, Tickets::default(), Arc::new(Semaphore::new(1)));
+        let mut rewritten = Vec::new();
+        loop {
+            let mut buffer = [0; 512];
+            let mut buffer = ReadBuf::new(&mut buffer);
+            now(Pin::new(&mut connection).poll_read(&mut Context::from_waker(Waker::noop()), &mut buffer));
+            if buffer.filled().is_empty() {
+                return rewritten;
+            }
+            // Tickets are random.
+            rewritten.extend(buffer.filled().iter().map(|byte| if byte.is_ascii_hexdigit() { b'0' } else { *byte }));
+        }
+    };
+    assert_eq!(rewrite(piece), rewrite(usize::MAX));
 }

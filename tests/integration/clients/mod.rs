@@ -4,3 +4,4 @@ mod controllers;
 mod envtest;
 mod helm_and_python;
 mod kubectl;
+mod tolerance;
