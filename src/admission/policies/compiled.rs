@@ -179,8 +179,9 @@ impl<R: Rules> Policies<R> {
         if is_policy_or_binding {
             self.with_compiled(admission.view, |compiled| Ok(compiled.from_manifests.clone()))
         } else {
-            self.with_compiled(admission.view, |compiled| {
-                compiled.decode_error.clone().map_or_else(|| Ok(compiled.bound_policies.clone()), Err)
+            self.with_compiled(admission.view, |compiled| match &compiled.decode_error {
+                Some(error) if !admission.request.renews_component_lease() => Err(error.clone()),
+                _ => Ok(compiled.bound_policies.clone()),
             })
         }
     }
@@ -199,9 +200,9 @@ impl<R: Rules> Policies<R> {
             }
             _ => (cached.generation, cached.from_manifests.clone()),
         };
-        let stored = compile_stored(view, &cached.bound_policies[cached.from_manifests.len()..]);
-        let decode_error = stored.as_ref().err().cloned();
-        let bound_policies = from_manifests.iter().cloned().chain(stored.unwrap_or_default()).collect();
+        let mut decode_error = None;
+        let stored = compile_stored(view, &cached.bound_policies[cached.from_manifests.len()..], &mut decode_error);
+        let bound_policies = from_manifests.iter().cloned().chain(stored).collect();
         let compiled = Arc::new(Compiled { revisions, generation, from_manifests, bound_policies, decode_error });
 
         // A request that is based on an older snapshot doesn't replace the newer cache entry.
@@ -225,23 +226,29 @@ fn compile_manifests<R: Rules>(objects: &[Value]) -> Arc<[BoundPolicy<R>]> {
 }
 
 /// Returns the stored policies that have bindings. Reuses the policies and bindings in `known` that haven't changed.
-fn compile_stored<R: Rules>(view: &View, known: &[BoundPolicy<R>]) -> Result<Vec<BoundPolicy<R>>, ApiError> {
+/// An object that can't be decoded is left out, and sets `decode_error`.
+fn compile_stored<R: Rules>(
+    view: &View,
+    known: &[BoundPolicy<R>],
+    decode_error: &mut Option<ApiError>,
+) -> Vec<BoundPolicy<R>> {
     let old: HashMap<&str, &BoundPolicy<R>> = known.iter().map(|bound| (&*bound.policy.name, bound)).collect();
     let old_bindings: HashMap<&str, &Arc<Binding>> =
         known.iter().flat_map(|bound| &bound.bindings).map(|binding| (&*binding.name, binding)).collect();
     let mut by_policy: HashMap<String, Vec<Arc<Binding>>> = HashMap::new();
     for record in view.scan(&format!("{}/", R::BINDINGS)) {
         let unchanged = old_bindings.get(name_of(record)).filter(|binding| binding.modified == record.modified());
-        let binding =
-            unchanged.map_or_else(|| decode_record(record, Binding::new), |binding| Ok((*binding).clone()))?;
-        by_policy.entry(binding.policy.clone()).or_default().push(binding);
+        match unchanged.map_or_else(|| decode_record(record, Binding::new), |binding| Ok((*binding).clone())) {
+            Ok(binding) => by_policy.entry(binding.policy.clone()).or_default().push(binding),
+            Err(error) => *decode_error = Some(error),
+        }
     }
 
     let bound_policies = view.scan(&format!("{}/", R::POLICIES)).filter_map(|record| {
         let bindings = by_policy.remove(name_of(record))?;
         let unchanged = old.get(name_of(record)).filter(|bound| bound.policy.modified == record.modified());
         let policy = unchanged.map_or_else(|| decode_record(record, Policy::new), |bound| Ok(bound.policy.clone()));
-        Some(policy.map(|policy| BoundPolicy { policy, bindings }))
+        Some(BoundPolicy { policy: policy.map_err(|error| *decode_error = Some(error)).ok()?, bindings })
     });
     bound_policies.collect()
 }

@@ -162,8 +162,9 @@ impl Hooks {
             "admissionregistration.k8s.io" => {
                 self.with_compiled(view, callouts, |compiled| Ok(compiled.from_manifests.clone()))
             }
-            _ => self.with_compiled(view, callouts, |compiled| {
-                compiled.decode_error.clone().map_or_else(|| Ok(compiled.hooks.clone()), Err)
+            _ => self.with_compiled(view, callouts, |compiled| match &compiled.decode_error {
+                Some(error) if !request.renews_component_lease() => Err(error.clone()),
+                _ => Ok(compiled.hooks.clone()),
             }),
         }
     }

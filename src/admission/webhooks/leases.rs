@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use kontiki_base::request::Verb;
 use kontiki_base::user::split_account;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::View;
@@ -26,6 +27,25 @@ const RECENT: Duration = Duration::from_secs(60);
 /// A call with `failurePolicy: Fail` times out this long before the request does, so that the client's error names the
 /// webhook. A renewal needs about as long for its fsync, so a later answer would come too late anyway.
 const REJECTION_MARGIN: Duration = Duration::from_millis(100);
+
+/// If a component itself accesses its lease `name`, returns the component's position in [`COMPONENTS`].
+fn lease_component(request: &Attributes<'_>, name: &str) -> Option<usize> {
+    let user = request.user;
+    let is_lease = &*request.resource.table == "leases.coordination.k8s.io" && request.namespace() == NAMESPACE;
+    if !is_lease || user.impersonated_by.is_some() {
+        return None;
+    }
+    let is_component =
+        user.name.strip_prefix("system:") == Some(name) || split_account(&user.name) == Some((NAMESPACE, name));
+    COMPONENTS.iter().position(|component| is_component && *component == name)
+}
+
+impl Attributes<'_> {
+    /// Whether a component renews or takes over its own lease. An undecodable policy or webhook doesn't block that.
+    pub(crate) fn renews_component_lease(&self) -> bool {
+        self.info.verb == Verb::Update && lease_component(self, self.name()).is_some()
+    }
+}
 
 /// A webhook's call for a component that creates, takes over or renews its own lease.
 #[derive(Clone, Copy)]
@@ -48,19 +68,9 @@ impl LeaseCall {
     /// clients could otherwise bypass a webhook by choosing a short timeout. `rounds` returns the maximum number of
     /// sequential calls that remain, including this one.
     pub fn of(subject: &Subject<'_>, hook: &Hook, rounds: impl FnOnce() -> usize) -> Option<LeaseCall> {
-        let Attributes { user, resource, deadline, calls, .. } = subject.request;
-        let is_lease = &*resource.table == "leases.coordination.k8s.io" && subject.namespace() == NAMESPACE;
+        let Attributes { deadline, calls, .. } = subject.request;
         let is_write = matches!(subject.operation, Operation::Create | Operation::Update);
-        if !is_lease || !is_write || user.impersonated_by.is_some() {
-            return None;
-        }
-        let name = subject.name();
-        let component = COMPONENTS.iter().position(|component| *component == name)?;
-        let is_component =
-            user.name.strip_prefix("system:") == Some(name) || split_account(&user.name) == Some((NAMESPACE, name));
-        if !is_component {
-            return None;
-        }
+        let component = lease_component(subject.request, subject.name()).filter(|_| is_write)?;
 
         let time_left = deadline.saturating_duration_since(Instant::now());
         let limit = if hook.ignores_failure {

@@ -43,7 +43,16 @@ fn undecodable_object_never_lets_admission_allow() {
     records.push((role_key.clone(), r#"{"rules":[{"verbs":"*"}]}"#.to_owned()));
     backup_of(&dir.path().join("scratch"), &snapshot, &records);
     run(kontiki().args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(&data)).unwrap();
-    let (_replica, admin) = serve(&data, &["--disable-admission-plugins=ServiceAccount"]);
+    let tokens = dir.path().join("tokens.csv");
+    std::fs::write(&tokens, "scheduler,system:kube-scheduler,1\n").unwrap();
+    let (_replica, admin) =
+        serve(&data, &["--disable-admission-plugins=ServiceAccount", "--token-auth-file", tokens.to_str().unwrap()]);
+
+    // The control plane keeps its leadership.
+    let lease_path = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler";
+    let lease = json!({"metadata": {"name": "kube-scheduler"}});
+    assert_eq!(admin.put(lease_path, &lease).code, 500);
+    assert_eq!(admin.with_token("scheduler").put(lease_path, &lease).code, 201);
 
     let pod = json!({"containers": [{"name": "c", "image": "i"}]});
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
