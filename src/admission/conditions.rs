@@ -12,6 +12,8 @@ pub struct Conditions {
     expressions: Vec<Expression>,
     /// `failurePolicy: Fail`: the write is rejected if a condition can't be evaluated.
     fails_closed: bool,
+    /// Set if a variable of the policy is too large for us to compile. It fails every write that no condition exempts.
+    exceeded_limit: Option<ExpressionError>,
 }
 
 impl Conditions {
@@ -20,11 +22,19 @@ impl Conditions {
         let conditions = spec.list_at(&["matchConditions"]).iter();
         let expressions =
             conditions.map(|condition| Expression::compile(condition.text_at(&["expression"]), scope, Output::Bool));
-        Conditions { expressions: expressions.collect(), fails_closed: spec.text_at(&["failurePolicy"]) != "Ignore" }
+        Conditions {
+            expressions: expressions.collect(),
+            fails_closed: spec.text_at(&["failurePolicy"]) != "Ignore",
+            exceeded_limit: None,
+        }
+    }
+
+    pub fn with_exceeded_limit(self, exceeded_limit: Option<ExpressionError>) -> Conditions {
+        Conditions { exceeded_limit, ..self }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.expressions.is_empty()
+        self.expressions.is_empty() && self.exceeded_limit.is_none()
     }
 
     /// Whether all conditions are true. If one is false, errors of the others are ignored.
@@ -34,10 +44,16 @@ impl Conditions {
     pub fn hold<'d>(&'d self, variables: &Composed<'d, '_>) -> Result<bool, ExpressionError> {
         let mut budget = Budget::new(MATCH_CONDITIONS_BUDGET);
         let mut errors: Vec<ExpressionError> = Vec::new();
+        let mut exceeded_limit = self.exceeded_limit.clone();
         for expression in &self.expressions {
             match expression.run(variables, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),
                 Ok(_) => {}
+                // A later condition may still exempt the write. Allowing only one fresh start bounds the work.
+                Err(error @ ExpressionError::OwnLimit(_)) if exceeded_limit.is_none() => {
+                    exceeded_limit = Some(error);
+                    budget = Budget::new(budget.cost);
+                }
                 Err(error @ ExpressionError::OwnLimit(_)) => return Err(error),
                 Err(error @ ExpressionError::Budget) => {
                     errors = vec![error];
@@ -48,6 +64,9 @@ impl Conditions {
             }
         }
 
+        if let Some(error) = exceeded_limit {
+            return Err(error);
+        }
         match errors.len() {
             0 => Ok(true),
             _ if !self.fails_closed => Ok(false),

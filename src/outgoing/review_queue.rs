@@ -87,10 +87,7 @@ impl ReviewQueue {
             }
         };
         let wait_and_call = async {
-            let Some(_grant) = self.wait_for_turn(ticket).await else {
-                REJECTED_REVIEWS.inc();
-                return Err(self.blame(ticket.timeout));
-            };
+            let _grant = self.wait_for_turn(ticket).await.inspect_err(|_| REJECTED_REVIEWS.inc())?;
             Ok(call.await)
         };
         tokio::select! {
@@ -100,17 +97,18 @@ impl ReviewQueue {
         }
     }
 
-    /// Classifies a review that got no answer after one of our limits had held it up.
+    /// Classifies a review that got no answer within its timeout, after one of our limits had held it up.
     pub fn blame(&self, timeout: Duration) -> Unanswered {
         if self.health.is_down(timeout) { Unanswered::TimedOut } else { Unanswered::Overloaded }
     }
 
-    /// Returns `None` after [`MAX_WAITING_TIMEOUTS`], or at once if the owner has too many reviews waiting.
-    async fn wait_for_turn(&self, ticket: Ticket) -> Option<Grant> {
-        let _place = self.waiting_bytes.try_claim(ticket.owner, ticket.bytes + OVERHEAD_BYTES)?;
+    /// Fails after [`MAX_WAITING_TIMEOUTS`], or at once if the owner has too many reviews waiting.
+    async fn wait_for_turn(&self, ticket: Ticket) -> Result<Grant, Unanswered> {
+        let _place =
+            self.waiting_bytes.try_claim(ticket.owner, ticket.bytes + OVERHEAD_BYTES).ok_or(Unanswered::Overloaded)?;
         let _counted = Counted::new(WAITING_REVIEWS.clone());
         let deadline = Instant::now() + ticket.timeout * MAX_WAITING_TIMEOUTS;
-        timeout_at(deadline, self.running.acquire(ticket.owner, 1)).await.ok()
+        timeout_at(deadline, self.running.acquire(ticket.owner, 1)).await.map_err(|_| self.blame(ticket.timeout))
     }
 }
 

@@ -51,8 +51,6 @@ pub struct Policy<R> {
     pub criteria: Criteria,
     pub param_kind: Option<ParamKind>,
     pub variables: Vec<(String, Program)>,
-    /// Set if a variable is too large for us to compile. Every evaluation of the policy then fails with this error.
-    pub exceeded_limit: Option<ExpressionError>,
     pub conditions: Conditions,
     pub rules: R,
     /// The revision of the stored object, or 0 for a manifest.
@@ -291,11 +289,10 @@ impl<R: Rules> Policy<R> {
             name: manifests::name_of(object).to_owned(),
             fails_closed: spec.text_at(&["failurePolicy"]) != "Ignore",
             criteria: Criteria::of_policy(spec.at(&["matchConstraints"]).unwrap_or(&Value::Null)),
-            conditions: Conditions::compile(spec, &scope),
+            conditions: Conditions::compile(spec, &scope).with_exceeded_limit(exceeded_limit),
             rules: R::compile(spec, &scope),
             param_kind,
             variables,
-            exceeded_limit,
             modified,
         })
     }
@@ -337,14 +334,22 @@ mod tests {
     #[test]
     fn stored_expression_that_is_too_large_to_compile_is_not_ignored() {
         let oversized = format!("''.matches('{}')", "a".repeat(70_000));
-        for (expression, is_own_limit) in [(oversized.as_str(), true), ("''.matches('(')", false)] {
-            let named = json!([{"name": "a", "expression": expression}]);
-            let object = json!({"spec": {"failurePolicy": "Ignore", "variables": named, "matchConditions": named}});
+        let oversized = json!({"name": "a", "expression": oversized});
+        let malformed = json!({"name": "a", "expression": "''.matches('(')"});
+        let exemption = json!({"name": "b", "expression": "false"});
+        for (mut spec, is_rejected) in [
+            (json!({"variables": [oversized]}), true),
+            (json!({"matchConditions": [oversized]}), true),
+            (json!({"variables": [oversized], "matchConditions": [exemption]}), false),
+            (json!({"matchConditions": [oversized, exemption]}), false),
+            (json!({"variables": [malformed], "matchConditions": [malformed]}), false),
+        ] {
+            spec["failurePolicy"] = "Ignore".into();
+            let object = json!({"spec": spec});
             let policy = Policy::<Validations>::new(&object, 1).unwrap();
-            assert_eq!(policy.exceeded_limit.as_ref().is_some_and(|error| !policy.ignores(error)), is_own_limit);
             let base = [("object", cel::Value::null())];
             let matched = policy.conditions.hold(&Composed::new(&base, &[]));
-            assert_eq!(matched.is_err(), is_own_limit);
+            assert_eq!(matched.is_err_and(|error| !policy.ignores(&error)), is_rejected);
         }
     }
 }

@@ -172,9 +172,6 @@ fn conditions_hold<'d, R>(
     inputs: &'d Inputs<'d>,
     params: Option<&'d Value>,
 ) -> Result<bool, ExpressionError> {
-    if let Some(error) = &policy.exceeded_limit {
-        return Err(error.clone());
-    }
     if policy.conditions.is_empty() {
         return Ok(true);
     }

@@ -73,6 +73,7 @@ impl<'d, 'v> Composed<'d, 'v> {
         let visible = self.visible.replace(index);
         self.depth.set(self.depth.get() + 1);
         let (result, cost) = run::run(&program.0.code, self, work);
+        work.retain_values();
         self.depth.set(self.depth.get() - 1);
         self.visible.set(visible);
         self.cost.set(self.cost.get().saturating_add(cost));

@@ -15,7 +15,7 @@ use super::value::RunError;
 
 /// The maximum steps, of a few nanoseconds each, for all expressions that share a budget.
 const MAX_STEPS: usize = 640 << 20;
-/// The maximum steps that one expression and its variables may spend on new values. It bounds their memory.
+/// The maximum steps that one expression and all evaluated variables may spend on new values. It bounds their memory.
 const MAX_ALLOCATING_STEPS: usize = 64 << 20;
 /// The number of steps for adding an element, which takes memory.
 const STEPS_PER_ELEMENT: usize = 16;
@@ -65,6 +65,8 @@ pub struct Work {
     steps: usize,
     /// The current expression's steps that count toward [`MAX_ALLOCATING_STEPS`].
     allocating_steps: usize,
+    /// The part of `allocating_steps` that later expressions inherit.
+    retained_steps: usize,
     exceeded: Option<OwnLimit>,
     patterns: WorkingSet,
 }
@@ -75,9 +77,14 @@ impl Work {
         if let Some(limit) = self.exceeded {
             return Err(limit);
         }
-        self.allocating_steps = 0;
+        self.allocating_steps = self.retained_steps;
         let result = run(self);
         self.exceeded.map_or(Ok(result), Err)
+    }
+
+    /// Counts the values created so far against later expressions too, because a variable keeps them in memory.
+    pub fn retain_values(&mut self) {
+        self.retained_steps = self.allocating_steps;
     }
 
     #[cold]

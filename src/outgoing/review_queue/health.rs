@@ -14,8 +14,9 @@ pub(crate) struct Health(watch::Sender<Results>);
 #[derive(Default)]
 struct Results {
     answered_at: Option<Instant>,
+    latest_failure: Option<FailedCall>,
     /// The recent failure that had the longest timeout.
-    failure: Option<FailedCall>,
+    longest_failure: Option<FailedCall>,
 }
 
 #[derive(Clone, Copy)]
@@ -27,7 +28,8 @@ struct FailedCall {
 impl Results {
     fn is_down(&self, timeout: Duration) -> bool {
         let has_answered = self.answered_at.is_some_and(|time| time.elapsed() < timeout);
-        let has_failed = self.failure.is_some_and(|call| call.timeout >= timeout && call.ended_at.elapsed() < timeout);
+        let mut failures = self.latest_failure.into_iter().chain(self.longest_failure);
+        let has_failed = failures.any(|call| call.timeout >= timeout && call.ended_at.elapsed() < timeout);
         has_failed && !has_answered
     }
 }
@@ -47,8 +49,10 @@ impl Health {
 
     pub fn record_failure(&self, timeout: Duration) {
         self.0.send_modify(|results| {
-            if results.failure.is_none_or(|call| call.timeout <= timeout || call.ended_at.elapsed() >= timeout) {
-                results.failure = Some(FailedCall { ended_at: Instant::now(), timeout });
+            results.latest_failure = Some(FailedCall { ended_at: Instant::now(), timeout });
+            let is_superseded = |call: FailedCall| call.timeout <= timeout || call.ended_at.elapsed() >= call.timeout;
+            if results.longest_failure.is_none_or(is_superseded) {
+                results.longest_failure = results.latest_failure;
             }
         });
     }

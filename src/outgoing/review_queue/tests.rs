@@ -50,6 +50,8 @@ async fn burst_waits_without_delaying_other_tenants() {
     let at_once = |ticket| queue.run(ticket, ready(())).now_or_never();
     assert_eq!(at_once(Ticket { owner: Owner(2), ..TICKET }), Some(Ok(())));
     assert_eq!(at_once(Ticket { owner: Owner(1).with_account("sibling"), ..TICKET }), Some(Ok(())));
+    // One quick failure is no reason to skip a review that finds the queue full.
+    queue.health.record_failure(TIMEOUT);
     assert_eq!(at_once(Ticket { bytes: MAX_WAITING_BYTES, ..TICKET }), Some(Err(Unanswered::Overloaded)));
 
     drop(running);

@@ -125,6 +125,17 @@ fn only_kubernetes_cel_errors_are_ignored() {
         assert_has(&create(&client, target, oversized.clone()).refusal(), &[OWN_LIMIT]);
     }
 
+    let conditions = json!([named[0], {"name": "b", "expression": "object.data.text != 'a'"}]);
+    add_policy(&client, "exempt", json!({"matchConditions": conditions, "validations": [{"expression": "false"}]}));
+    create(&client, "exempt", oversized.clone()).ok();
+
+    // Each variable takes 36 MB.
+    let squared = "object.data.text.replace('a', object.data.text)";
+    let variables = ["a", "b"].map(|name| json!({"name": name, "expression": squared}));
+    let validations = ["a", "b"].map(|name| json!({"expression": format!("variables.{name} != ''")}));
+    add_policy(&client, "retained", json!({"variables": variables, "validations": validations}));
+    assert_has(&create(&client, "retained", json!({"text": "a".repeat(6000)})).refusal(), &[OWN_LIMIT]);
+
     let message = format!("string({MATCHES})");
     let validation = json!({"expression": "false", "message": "fallback", "messageExpression": message});
     add_policy(&client, "message", json!({"validations": [validation]}));
