@@ -246,7 +246,7 @@ impl Types {
 
     /// Returns the registry for everything that this replica has applied.
     pub fn current(&self) -> Arc<Registry> {
-        self.definitions.catch_up();
+        self.definitions.catch_up_to(self.store.applied_revision());
         self.registry()
     }
 
@@ -258,7 +258,7 @@ impl Types {
 
     /// Reads the current entry with the name of a custom type, if there is one.
     fn read_entry<T>(&self, resource: &Resource, read: impl FnOnce(&CompiledCrd) -> T) -> Option<T> {
-        self.definitions.catch_up();
+        self.definitions.catch_up_to(self.store.applied_revision());
         self.definitions.read().by_key.get(&definition_key(resource)).map(read)
     }
 
