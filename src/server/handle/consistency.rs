@@ -9,7 +9,7 @@
 //!
 //! 1. A request starts over at most once, because its second attempt begins confirmed.
 //! 2. A request that may have written something, or has reached a backend, never starts over.
-//! 3. Barriers are taken after priority and fairness has admitted the request, so a rejection for overload takes none.
+//! 3. A request that has a handler takes its barrier after it has got its seats, so a rejection for overload takes none.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -66,13 +66,14 @@ impl Proof {
         }
     }
 
-    /// Whether outdated configuration may have caused a handler's error.
-    fn doubts(self, error: &ApiError) -> bool {
-        match self {
+    /// The proof for a handler's error.
+    pub(super) fn for_error(self, error: &ApiError) -> Proof {
+        match (self, error.code) {
             // A stale read may miss an object, but must not reject a field selector that the CRD allows by now.
-            Proof::NotNeeded => error.code == 400,
-            // These errors say nothing about the request, and a barrier would only add load or wait again.
-            _ => !matches!(error.code, 429 | 503 | 504),
+            (Proof::NotNeeded, 400) => Proof::BarrierIfQuorum,
+            // These codes say nothing about the request, and a barrier would only add load or wait again.
+            (Proof::NotNeeded, _) | (_, 429 | 503 | 504) => Proof::NotNeeded,
+            _ => Proof::Barrier,
         }
     }
 }
@@ -157,24 +158,18 @@ impl Exchange {
         Ok(())
     }
 
-    /// Confirms a handler's error before the client gets it.
-    pub(super) async fn confirm_error(
-        &mut self,
-        error: &ApiError,
-        proof: Proof,
-        resource: &Arc<Resource>,
-        timeouts: &Timeouts,
-    ) -> StepResult<()> {
-        let proof = if proof.doubts(error) { Proof::Barrier } else { Proof::NotNeeded };
-        self.confirm(proof, Some(resource), timeouts).await
-    }
-
     /// Starts a request over if its first attempt has found no handler. Another replica may have added the API a moment ago.
     pub(super) async fn confirm_missing_route(&self, timeouts: &Timeouts) -> StepResult<()> {
         if !matches!(self.freshness, Freshness::Provisional { .. }) {
             return Ok(());
         }
-        self.read_barrier(timeouts).await?;
+        // Without a quorum, only the built-in versions are known well enough to deny that an API exists.
+        let is_builtin = self.server.context.types.builtin().version(&self.info.group, &self.info.version).is_some();
+        if !is_builtin {
+            self.read_barrier(timeouts).await?;
+        } else if self.barrier_if_quorum(timeouts).await?.is_none() {
+            return Ok(());
+        }
         Err(Stop::Outdated)
     }
 
@@ -200,8 +195,10 @@ impl Exchange {
     async fn barrier_if_quorum(&self, timeouts: &Timeouts) -> Result<Option<View>> {
         let mut barrier = pin!(self.read_barrier(timeouts));
         while self.server.context.replica.has_quorum() {
-            if let Ok(view) = timeout(QUORUM_CHECK_INTERVAL, &mut barrier).await {
-                return view.map(Some);
+            match timeout(QUORUM_CHECK_INTERVAL, &mut barrier).await {
+                Ok(Err(_)) if !self.server.context.replica.has_quorum() => break,
+                Ok(result) => return result.map(Some),
+                Err(_) => {}
             }
         }
         Ok(None)

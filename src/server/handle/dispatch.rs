@@ -211,7 +211,7 @@ impl Exchange {
         self.freshness = request.calls.freshness();
         let mut confirmed = Ok(());
         if let Err(error) = &result {
-            confirmed = Box::pin(self.confirm_error(error, proof, &request.resource, timeouts)).await;
+            confirmed = Box::pin(self.confirm(proof.for_error(error), Some(&request.resource), timeouts)).await;
         }
         let response =
             confirmed.map(|()| result.unwrap_or_else(|error| respond::encode(&request, Err(error), &self.connection)));
