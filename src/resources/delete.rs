@@ -13,7 +13,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_auth::Attributes;
 use kontiki_outgoing::external::Decided;
-use kontiki_storage::{Condition, Record, Transaction, View};
+use kontiki_storage::{Condition, Kept, Record, Revision, Transaction, View};
 use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
@@ -47,9 +47,13 @@ pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) ->
     }
 
     let mut next = Next::Nothing;
+    let mut marked_creation = None;
     let answer = commit_builtin(request, options.dry_run, |request, view| {
         let (plan, next_step) = plan_deletion(request, view, &options)?;
         next = next_step;
+        if next == Next::Remove {
+            marked_creation = creation_revision(request, view)?;
+        }
         Ok(plan)
     })
     .await?;
@@ -60,10 +64,22 @@ pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) ->
     // The grace period is zero, so delete the object now. The mark is a write of its own, so that watchers see the
     // reason for the deletion.
     options.version = None;
-    match commit_builtin(request, false, |request, view| Ok(plan_deletion(request, view, &options)?.0)).await {
+    let removal = commit_builtin(request, false, |request, view| {
+        // Another client may have removed the marked object, and created a new one of the same name.
+        if creation_revision(request, view)? != marked_creation {
+            return Err(request.not_found().into());
+        }
+        Ok(plan_deletion(request, view, &options)?.0)
+    });
+    match removal.await {
         Err(error) if error.code == 404 => Ok(answer),
         other => other,
     }
+}
+
+/// The revision at which the requested object was created, or `None` if it doesn't exist.
+fn creation_revision(request: &Request, view: &View) -> Result<Option<Revision>> {
+    Ok(view.kept(request.key()?.as_str()).map(Kept::created))
 }
 
 /// Adds the kind's warning about its default propagation policy, unless the client has chosen a policy.

@@ -11,7 +11,7 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
@@ -34,7 +34,8 @@ class Backend:
         self.url = ""
         self.play(Scenario("idle", ""))
 
-    def play(self, scenario: Scenario) -> None:
+    def play(self, scenario: Scenario, before_removal: Callable[[], None] | None = None) -> None:
+        self.before_removal = before_removal
         self.scenario = scenario
         # The last object that each webhook received, by phase.
         self.reviewed: dict[str, Json] = {}
@@ -44,7 +45,12 @@ class Backend:
     def review(self, phase: str, request: Json) -> Json:
         scenario = self.scenario
         self.reviewed[phase] = request.get("object")
-        subject = (request.get("oldObject") or {}).get("metadata", {}).get("name", "new")
+        old_metadata = (request.get("oldObject") or {}).get("metadata", {})
+        if self.before_removal and "deletionTimestamp" in old_metadata:
+            self.before_removal()
+            self.before_removal = None
+
+        subject = old_metadata.get("name", "new")
         response = {
             "uid": request["uid"],
             "allowed": phase != scenario.denied_by,

@@ -37,6 +37,8 @@ class Scenario:
     denied_by: str | None = None
     broken: str | None = None
     is_slow: bool = False
+    # Whether another client replaces the object after the request has marked it as deleted, and before it removes it.
+    is_recreated: bool = False
     token: str = "tester"
 
     def operations(self) -> list[Json]:
@@ -299,6 +301,13 @@ def creates_and_deletes() -> list[Scenario]:
         create("create-slow", CONFIG_MAP, {}, is_slow=True),
         Scenario("apply-new", f"PATCH {maps}/NAME?fieldManager=m", CONFIG_MAP.body, LABEL, headers=APPLY),
         Scenario("delete", f"DELETE {CORE}/pods/NAME", given=[PENDING_POD]),
+        Scenario(
+            "delete-recreated",
+            f"DELETE {CORE}/pods/NAME",
+            given=[PENDING_POD],
+            show=["/metadata/deletionTimestamp"],
+            is_recreated=True,
+        ),
         Scenario("delete-patched", f"DELETE {maps}/NAME", None, LABEL, [CONFIG_MAP]),
         by_policy(Scenario("delete", f"DELETE {maps}/NAME", given=[CONFIG_MAP]), "/data/a", "'mutated'"),
         Scenario("collection", f"DELETE {maps}?labelSelector=app=NAME", given=many),
