@@ -77,7 +77,7 @@ pub(super) struct Item {
     generation: String,
     /// When a version in Google Cloud Storage was overwritten or deleted.
     deleted_time: String,
-    pub is_latest: bool,
+    is_latest: Option<bool>,
     pub upload_id: String,
 }
 
@@ -95,7 +95,11 @@ impl Item {
 
     /// When the version became noncurrent, if the server tells.
     pub fn noncurrent_since(&self) -> Option<u64> {
-        parse_time(&self.deleted_time).filter(|time| *time > 0 && !self.is_latest)
+        parse_time(&self.deleted_time).filter(|time| *time > 0 && !self.is_latest())
+    }
+
+    pub fn is_latest(&self) -> bool {
+        self.is_latest == Some(true)
     }
 
     pub fn is_generation(&self) -> bool {
@@ -109,7 +113,7 @@ impl Item {
 
     /// A delete marker without an ID, dated when this version became noncurrent.
     pub fn implied_marker(&self, is_latest: bool) -> Item {
-        Item { last_modified: self.deleted_time.clone(), is_latest, ..Item::default() }
+        Item { last_modified: self.deleted_time.clone(), is_latest: Some(is_latest), ..Item::default() }
     }
 }
 
@@ -167,6 +171,9 @@ impl Document {
 
         if entries.len() != self.key_elements || entries.iter().any(|entry| entry.key.is_empty()) {
             return Err(Failure::invalid_listing("it has entries in an unknown format"));
+        }
+        if self.version.iter().any(|version| version.is_generation() && version.is_latest.is_none()) {
+            return Err(Failure::invalid_listing("it doesn't say which generations are live"));
         }
         for Item { key, last_modified, deleted_time, .. } in entries {
             if self.encoding_type == "url" && key.contains('%') {

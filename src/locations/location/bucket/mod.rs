@@ -168,7 +168,7 @@ impl Objects {
             Ok(objects) => {
                 let chosen = objects.iter().map(|object| {
                     let first =
-                        object.first().filter(|version| !version.is_latest && !is_replaced_on_purpose(&object.key));
+                        object.first().filter(|version| !version.is_latest() && !is_replaced_on_purpose(&object.key));
                     (object.key.clone(), first.map(|version| version.id().to_owned()))
                 });
                 self.versions.lock().extend(chosen);

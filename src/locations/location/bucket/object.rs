@@ -49,12 +49,13 @@ impl Object {
             return Err(Failure::invalid_listing(format!("a version of {} has no ID", self.key)));
         }
 
-        let is_current_misplaced = self.versions.iter().position(|version| version.is_latest) > Some(0);
+        let is_current_misplaced = self.versions.iter().position(|version| version.is_latest()) > Some(0);
         if is_from_google || is_current_misplaced {
             // Generation numbers needn't increase, so times decide. Reversing first puts ties in the right order.
             self.versions.reverse();
-            self.versions
-                .sort_by_cached_key(|version| Reverse((version.is_latest, version.noncurrent_since(), version.time())));
+            self.versions.sort_by_cached_key(|version| {
+                Reverse((version.is_latest(), version.noncurrent_since(), version.time()))
+            });
             self.markers.sort_by_cached_key(|marker| Reverse(marker.time()));
         }
         if is_from_google && self.markers.is_empty() {
@@ -64,7 +65,7 @@ impl Object {
     }
 
     fn imply_markers(&mut self) {
-        if let Some(newest) = self.versions.first().filter(|newest| !newest.is_latest) {
+        if let Some(newest) = self.versions.first().filter(|newest| !newest.is_latest()) {
             self.markers.push(newest.implied_marker(true));
         }
         for (successor, version) in self.versions.iter().zip(self.versions.iter().skip(1)) {
@@ -77,7 +78,7 @@ impl Object {
 
     /// The current version. `None` if the object is deleted.
     pub fn latest(&self) -> Option<&Item> {
-        self.versions.first().filter(|_| !self.markers.iter().any(|marker| marker.is_latest))
+        self.versions.first().filter(|_| !self.markers.iter().any(|marker| marker.is_latest()))
     }
 
     /// The first version since the last deletion.

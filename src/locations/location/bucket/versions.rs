@@ -68,7 +68,7 @@ pub(super) fn history(object: &Object) -> Vec<Version> {
     let mut markers = object.markers.iter().rev().peekable();
     for version in object.versions.iter().rev() {
         let is_current = object.latest().is_some_and(|current| current.id() == version.id());
-        let is_earlier = |marker: &&Item| is_current || (!marker.is_latest && marker.time() < version.time());
+        let is_earlier = |marker: &&Item| is_current || (!marker.is_latest() && marker.time() < version.time());
         while let Some(marker) = markers.next_if(is_earlier) {
             history.push(convert(marker, true));
         }
