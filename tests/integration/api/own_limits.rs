@@ -141,7 +141,9 @@ fn only_kubernetes_cel_errors_are_ignored() {
     add_policy(&client, "message", json!({"validations": [validation]}));
     assert_has(&create(&client, "message", oversized).refusal(), &["fallback"]);
 
-    let deep = format!("[JSONPatch{{op: 'add', path: '/data/a', value: {}}}]", nested_lists(125));
+    // 125 levels. `dyn` keeps the type small enough to compile.
+    let lists = format!("{}1{}", "dyn([[[[[".repeat(25), "]]]]])".repeat(25));
+    let deep = format!("[JSONPatch{{op: 'add', path: '/data/a', value: {lists}}}]");
     add_policy(&client, "deep", json!({"mutations": json_patch(&deep)}));
     assert_has(&create(&client, "deep", json!({})).refusal(), &[OWN_LIMIT]);
 }
