@@ -145,7 +145,7 @@ fn only_kubernetes_cel_errors_are_ignored() {
     let lists = format!("{}1{}", "dyn([[[[[".repeat(25), "]]]]])".repeat(25));
     let deep = format!("[JSONPatch{{op: 'add', path: '/data/a', value: {lists}}}]");
     add_policy(&client, "deep", json!({"mutations": json_patch(&deep)}));
-    assert_has(&create(&client, "deep", json!({})).refusal(), &[OWN_LIMIT]);
+    assert_has(&create(&client, "deep", json!({"b": ""})).refusal(), &[OWN_LIMIT]);
 }
 
 #[test]
