@@ -30,11 +30,14 @@ fn spec_fields() -> Value {
 
 /// `spec.versions` of the CRD: v1, which is stored, v2 and v3.
 fn versions(spec_fields: &Value) -> Value {
-    let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": spec_fields}}});
+    let spec = json!({"type": "object", "properties": spec_fields});
     Value::from_iter(["v1", "v2", "v3"].map(|name| {
+        // Kubernetes requires the versions to differ in both their schemas and their selectable fields, or in neither.
+        let schema = json!({"type": "object", "description": name, "properties": {"spec": spec}});
+        let selectable = if name == "v3" { ".spec.bulbs" } else { ".spec.mode" };
         json!({
             "name": name, "served": true, "storage": name == "v1", "schema": {"openAPIV3Schema": schema},
-            "selectableFields": [{"jsonPath": ".spec.mode"}],
+            "selectableFields": [{"jsonPath": selectable}],
             "additionalPrinterColumns": [{"name": "Value", "type": "string", "jsonPath": ".spec.mode"}],
             "subresources": {"scale": {"specReplicasPath": ".spec.bulbs", "statusReplicasPath": ".status.bulbs"}},
         })
