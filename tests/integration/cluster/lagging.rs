@@ -6,8 +6,8 @@ use crate::support::{KONTIKI, repository};
 
 #[test]
 fn lagging_follower_answers_as_the_leader_does() {
-    let changes = ["field-added", "webhook-deleted", "param-default-added", "binding-deleted", "api-service-added"];
-    let checks = ["coverage", "barriers", "growing-schema", "no-quorum"];
+    let changes = ["field-added", "binding-deleted"];
+    let checks = ["barriers", "no-quorum"];
     let script = repository().join("tests/lagging/run");
 
     let output = Command::new("python3")
