@@ -71,7 +71,7 @@ fn nodes() {
     for (name, text, expected) in [
         ("taints", r#"[{"Key": "a", "effect": "NoExecute"}]"#, ""),
         ("taints", r#"[{"key": "a"}]"#, "taints[0].effect: Required value"),
-        ("taints", "{}", "must be a list"),
+        ("taints", "{}", "cannot unmarshal object"),
         ("preferAvoidPods", &avoid(r#"{"controller": true}"#), ""),
         ("preferAvoidPods", &avoid(r#"{"controller": false}"#), "must point to a controller"),
         ("preferAvoidPods", &avoid("null"), "PodSignature: Required value"),
