@@ -26,10 +26,14 @@ pub struct Mock {
     seen: Arc<Mutex<Vec<String>>>,
 }
 
-/// Reads no further than the head.
+/// Reads no further than the head. Converts header names to lower case.
 fn head(stream: &mut impl Read) -> String {
     let lines = BufReader::with_capacity(1, stream).lines().map_while(Result::ok);
-    lines.take_while(|line| !line.is_empty()).map(|line| line + "\n").collect()
+    let normalize = |line: String| match line.split_once(": ") {
+        Some((name, value)) => format!("{}: {value}\n", name.to_lowercase()),
+        None => format!("{line}\n"),
+    };
+    lines.take_while(|line| !line.is_empty()).map(normalize).collect()
 }
 
 fn body(stream: &mut impl Read, head: &str) -> Vec<u8> {
