@@ -178,7 +178,7 @@ pub const TARGETS: &[Target] = &[
     ),
     target(
         "bucket-listing",
-        kontiki_store::backup::fuzz_listing,
+        kontiki_locations::location::fuzz_listing,
         &[
             "<ListVersionsResult><DeleteMarker><Key>a</Key><VersionId>2</VersionId><IsLatest>true</IsLatest></DeleteMarker><Version><Key>a</Key><VersionId>1</VersionId></Version></ListVersionsResult>",
             "<ListBucketResult><Version><Key>a</Key><Generation>1</Generation><IsLatest>false</IsLatest><DeletedTime>2020-01-01T00:00:00Z</DeletedTime></Version></ListBucketResult>",
