@@ -3,6 +3,7 @@
 mod admission;
 mod aggregation;
 mod defaults;
+mod derived;
 mod differential;
 mod egress;
 mod equivalent_versions;
@@ -11,6 +12,7 @@ mod golden;
 mod images;
 mod manifests;
 mod outbound;
+mod own_limits;
 mod preview;
 mod proportional;
 mod releases;
