@@ -1,4 +1,4 @@
-"""The servers that a replica calls: webhooks of every kind, and an OpenID Connect issuer."""
+"""The servers that a replica calls: webhooks of every kind, aggregated APIs, and an OpenID Connect issuer."""
 
 import asyncio
 import base64
@@ -118,5 +118,8 @@ class Backend:
             return {"issuer": self.url + issuer_path, "jwks_uri": f"{self.url}/keys"}
         if path == "/keys":
             return {"keys": [{"kty": "RSA", "alg": "RS256", "n": base64url(self.modulus), "e": "AQAB"}]}
+        if not body:
+            group_version = path.removeprefix("/apis/")
+            return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": []}
         review = json.loads(body)
         return {"apiVersion": review["apiVersion"], "kind": review["kind"], **answer_review(review)}

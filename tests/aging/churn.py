@@ -12,6 +12,7 @@ import raft_log
 import workload
 from api_client import wait_until
 from backend import Backend
+from bounds import Bounds
 from clock import MINUTE
 from cluster import Cluster, retention_flags
 from cycle import Cycle
@@ -50,6 +51,12 @@ async def run(cluster: Cluster, recorder: Recorder, options: Namespace) -> None:
     await raft_log.append_bytes(cluster, raft_log.RETAINED_BYTES)
     tokens_per_node = math.ceil(options.tokens / options.cycles / len(kubelets))
 
+    bounds = Bounds(cluster)
+
+    async def sample_bounds(cycle: Cycle) -> None:
+        if not options.short:
+            await bounds.sample(cycle.number)
+
     # The third replica isn't measured, because its restarts would hide leaks.
     await recorder.start(cluster.members[:2])
     for number in range(options.cycles):
@@ -58,8 +65,10 @@ async def run(cluster: Cluster, recorder: Recorder, options: Namespace) -> None:
         for kubelet in kubelets:
             await kubelet.report_status()
             await churn_clients.pod_tokens(cycle, kubelet, tokens_per_node)
+        await sample_bounds(cycle)
         for step in churn_clients.STEPS + churn_objects.STEPS:
             await step(cycle)
+            await sample_bounds(cycle)
             await cycle.delete_created()
         await cycle.end()
         if options.replicas > 1:
@@ -67,3 +76,6 @@ async def run(cluster: Cluster, recorder: Recorder, options: Namespace) -> None:
 
         await asyncio.sleep(REST_SECONDS)
         await recorder.end_period()
+
+    if not options.short:
+        bounds.check()

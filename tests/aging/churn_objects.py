@@ -74,6 +74,27 @@ async def custom_resources(cycle: Cycle) -> None:
     await cycle.admin.send(Request("GET", "/openapi/v2", headers={"Accept-Encoding": "gzip"}))
 
 
+async def api_services(cycle: Cycle) -> None:
+    """Registers aggregated APIs behind Services, and calls each."""
+    with closing(await cycle.backend.listen()) as server:
+        port = server.sockets[0].getsockname()[1]
+        for name in cycle.names("api", 5):
+            group = f"{name}.aging.example"
+            service = named(name, spec={"type": "ExternalName", "externalName": "localhost"})
+            await cycle.create(f"{cycle.namespace}/services", service)
+            spec = {
+                "group": group,
+                "version": "v1",
+                "groupPriorityMinimum": 100,
+                "versionPriority": 100,
+                "insecureSkipTLSVerify": True,
+                "service": {"namespace": cycle.name, "name": name, "port": port},
+            }
+            await cycle.create("/apis/apiregistration.k8s.io/v1/apiservices", named(f"v1.{group}", spec=spec))
+            await wait_until(group, partial(cycle.cluster.inspect, cycle.cluster.members[0], f"/apis/{group}/v1"))
+        await cycle.delete_created()
+
+
 async def selectors(cycle: Cycle) -> None:
     pods = f"{SITE}/pods"
     labels = cycle.names("label", 300)
@@ -117,4 +138,4 @@ async def flow_schemas(cycle: Cycle) -> None:
     await cycle.admin.send_all([Request("GET", "/api", headers={"Impersonate-User": cycle.name})] * 20)
 
 
-STEPS = [webhooks, policies, custom_resources, selectors, unknown_paths, service_ranges, flow_schemas]
+STEPS = [webhooks, policies, custom_resources, api_services, selectors, unknown_paths, service_ranges, flow_schemas]

@@ -56,7 +56,8 @@ def exceeds_memory_limit(member: MemberFigures) -> bool:
 def check_requests(periods: list[Period]) -> Iterator[Check]:
     seen = sum(period.traffic.rejected for period in periods)
     reported = sum(member.totals.get("rejected", 0) for period in periods for member in period.members.values())
-    yield Check(seen + reported == 0, f"{max(seen, reported):.0f} requests were rejected for memory or space")
+    text = f"{max(seen, reported):.0f} requests were rejected for memory or space in the completed periods"
+    yield Check(seen + reported == 0, text)
 
     requests = sum(period.traffic.requests for period in periods)
     failed = sum(period.traffic.failed for period in periods)
