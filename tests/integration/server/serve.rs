@@ -472,7 +472,7 @@ fn replica_starts_checks_credentials_and_stops_cleanly() {
         assert!(messages.read_line(&mut head).unwrap() > 0, "{head}");
     }
     assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
-    assert!(head.contains("Sec-Websocket-Protocol: base64.binary.k8s.io\r\n"), "{head}");
+    assert!(head.contains("Sec-WebSocket-Protocol: base64.binary.k8s.io\r\n"), "{head}");
     messages.read_exact(&mut frame).unwrap();
     // A text message, with its length in the last two bytes.
     assert_eq!(frame[..2], [0x81, 126]);
