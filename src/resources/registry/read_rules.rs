@@ -92,11 +92,15 @@ fn hash_of(crd: &Value) -> u64 {
         crd.at(path).hash(&mut hasher);
     }
 
+    // A new storage version comes with an operator upgrade, whose webhook may convert differently.
+    let has_webhook = crd.text_at(&["spec", "conversion", "strategy"]) == "Webhook";
+
     // An object may be stored in any version, so all of them count.
     let mut versions: Vec<&Value> = crd.list_at(&["spec", "versions"]).iter().collect();
     versions.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
     for version in versions {
         version["name"].hash(&mut hasher);
+        (has_webhook && version["storage"] == true).hash(&mut hasher);
         for column in version.list_at(&["additionalPrinterColumns"]) {
             (&column["type"], &column["jsonPath"]).hash(&mut hasher);
         }
@@ -133,6 +137,15 @@ mod tests {
     const MAP: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/list/items";
     const LEAF: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/list/items/additionalProperties";
     const CLIENT: &str = "/spec/conversion/webhook/clientConfig";
+
+    #[test]
+    fn storage_version_counts_with_a_conversion_webhook() {
+        let stored_in = |storage| {
+            let versions = ["v1", "v2"].map(|name| json!({"name": name, "storage": name == storage}));
+            hash_of(&json!({"spec": {"conversion": {"strategy": "Webhook"}, "versions": versions}}))
+        };
+        assert_ne!(stored_in("v1"), stored_in("v2"));
+    }
 
     #[test]
     fn only_changes_that_can_affect_objects_count() {
