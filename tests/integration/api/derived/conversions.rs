@@ -60,7 +60,7 @@ fn field_managers_of_all_versions_survive_an_outage() {
     webhook.switch_to(Behavior::Faithful);
     assert_eq!(apply(&server, "v2", "a", json!({"spec": {}})).json()["spec"], json!({"note": "new", "bulbs": 3}));
 
-    versions.as_array_mut().unwrap().pop();
+    versions[2]["name"] = "v4".into();
     server.patch(CRD, &json!({"spec": {"versions": versions}})).ok();
     let patched = server.patch(&lamp, &json!({"spec": {"bulbs": 5}})).ok();
     assert!(!patched.contains("tool-v3"), "the manager of a removed version stays: {patched}");
