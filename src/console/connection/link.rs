@@ -106,7 +106,10 @@ impl Cluster {
         if matches!(code, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             link.probe(true).await?;
         }
-        ensure!(link.connection.is_ready().await, "the server closed the connection");
+        // An isolated replica may dismiss its clients during the probe. This kind of error makes `open` reconnect.
+        if !link.connection.is_ready().await {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection").into());
+        }
         Ok(link)
     }
 
