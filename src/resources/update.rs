@@ -19,8 +19,8 @@ use serde_json::Value;
 
 use super::admission::{self, Operation};
 use super::commit::{Plan, commit_builtin};
-use super::create::{self, again, expiry, parse_version};
 use super::consistency::DecodedBody;
+use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
 use super::release;
 use super::subresource::Strategy;
