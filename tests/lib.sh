@@ -22,8 +22,8 @@ build() { with_commit cargo build --locked --workspace --bins --tests; }
 # run_tests ARGUMENT…: runs nextest on that build.
 run_tests() { with_commit cargo nextest run --locked --workspace --tests "$@"; }
 
-# Prints the nextest filterset of the tests that belong to tests/slow.
-slow_tests() { grep '^[^#]' tests/slow-tests.txt | paste -sd '|'; }
+# listed_tests slow|long: prints the nextest filterset of that list.
+listed_tests() { echo "($(grep '^[^#]' "tests/$1-tests.txt" | paste -sd '|'))"; }
 
 # briefly COMMAND…: runs tests with few seeds and little fuzzing. tests/nightly has jobs for more.
 briefly() { SEEDS=${SEEDS:-0..24} LIVENESS_SEEDS=${LIVENESS_SEEDS:-0..9} KONTIKI_FUZZ_SECONDS=${KONTIKI_FUZZ_SECONDS:-0.1} "$@"; }
