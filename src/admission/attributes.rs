@@ -93,6 +93,12 @@ impl<'a> Attributes<'a> {
     /// Runs the authorizers. The decision is provisional until authorization webhooks have answered, at which point
     /// admission is repeated.
     pub fn authorize(&self, attributes: &authorize::Attributes<'_>) -> Decision {
+        if let ResourceOrPath::Resource { namespace, .. } = attributes.what
+            && !namespace.is_empty()
+            && namespace != self.namespace()
+        {
+            self.calls.set_crosses_namespaces();
+        }
         self.services.authorizer.authorize(attributes, self.calls)
     }
 

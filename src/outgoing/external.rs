@@ -107,7 +107,7 @@ pub trait Revocable: Send + Sync {
 #[doc(hidden)]
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// The configuration is this replica's own, and may lag. `rules_revision` is the revision of its admission marker.
+    /// The configuration is this replica's own, and may lag. `rules_revision` is the revision of its newest marker.
     Provisional { rules_revision: kontiki_storage::Revision },
     /// A read barrier has brought in newer configuration, so the request must start over.
     Outdated,
@@ -121,6 +121,7 @@ pub enum Freshness {
 #[derive(Default)]
 struct State {
     freshness: Freshness,
+    crosses_namespaces: bool,
     answers: HashMap<Key, Reply>,
     deferred: Vec<Question>,
     waited: Duration,
@@ -167,6 +168,17 @@ impl Calls {
     #[doc(hidden)]
     pub fn set_freshness(&self, freshness: Freshness) {
         self.state.lock().freshness = freshness;
+    }
+
+    /// Whether the request has checked a permission in a namespace other than its own.
+    #[doc(hidden)]
+    pub fn crosses_namespaces(&self) -> bool {
+        self.state.lock().crosses_namespaces
+    }
+
+    #[doc(hidden)]
+    pub fn set_crosses_namespaces(&self) {
+        self.state.lock().crosses_namespaces = true;
     }
 
     pub fn trace(&self) -> Option<Trace> {

@@ -15,7 +15,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_audit::Trail;
 pub use kontiki_outgoing::external::Freshness;
 use kontiki_storage::{Revision, View};
-use kontiki_store::rules;
+use kontiki_store::rules::{self, Permissions};
 use tokio::time::Instant;
 
 use crate::{Context, Request, supported_verbs};
@@ -47,7 +47,7 @@ impl Context {
     /// Whether `view` has newer configuration than a request that was authorized at `rules_revision` and routed to `resource`.
     #[doc(hidden)]
     pub fn is_outdated(&self, rules_revision: Revision, resource: Option<&Arc<Resource>>, view: &View) -> bool {
-        rules::admission_revision(view) > rules_revision
+        rules::latest_revision(view) > rules_revision
             || resource.is_some_and(|resource| !self.types.is_current(resource))
     }
 }
@@ -81,11 +81,25 @@ impl Request {
         let Freshness::Provisional { rules_revision } = self.calls.freshness() else {
             return self.renew_resource().map(drop);
         };
-        if self.context.is_outdated(rules_revision, Some(&self.resource), view) {
+        // Admission may yet check a permission in any namespace.
+        self.context.rbac.catch_up_to(rules::latest_revision(view));
+
+        let last_change = rules::admission_revision(view).max(self.permissions().revision(view));
+        if last_change > rules_revision || !self.context.types.is_current(&self.resource) {
             // A request starts over only once, so the replica must first catch up completely.
             Box::pin(self.read_barrier()).await?;
         }
         Ok(())
+    }
+
+    /// The Roles and RoleBindings that the request has relied on so far.
+    pub(crate) fn permissions(&self) -> Permissions {
+        // The permission to impersonate a service account is checked in that account's namespace.
+        if self.user.impersonated_by.is_some() || self.calls.crosses_namespaces() {
+            Permissions::in_all_namespaces()
+        } else {
+            Permissions::in_namespace(self.namespace())
+        }
     }
 
     /// Looks up `resource` again if its CRD or the Kubernetes version has changed. Returns whether it was replaced. Afterwards,

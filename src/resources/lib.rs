@@ -211,7 +211,7 @@ impl Request {
     /// Checks an additional permission. The decision is provisional until webhooks have responded, so this must only be
     /// called within [`Request::decide`] or [`commit::commit`].
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        self.context.authorizer.authorize(attributes, &self.calls)
+        crate::admission::attributes(self).authorize(attributes)
     }
 
     pub fn gates(&self) -> Gates {

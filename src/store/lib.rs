@@ -167,7 +167,7 @@ impl Proposer {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome> {
-        rules::mark(&mut transaction);
+        rules::mark(&mut transaction, || self.replica.store().view());
         let queued = meter::waiting(Step::Queue);
         let reserved = timeout_at(deadline, self.windows.reserve(owner, &transaction)).await;
         drop(queued);

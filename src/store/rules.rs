@@ -5,7 +5,8 @@
 //!
 //! | marker | rewritten when |
 //! |---|---|
-//! | admission | a policy, webhook configuration, class or ServiceCIDR changes; a role, binding or APIService is updated or deleted; or the authority marker changes |
+//! | admission | a policy, webhook configuration, class or ServiceCIDR changes; a ClusterRole, ClusterRoleBinding or APIService spec is updated or deleted; or the authority marker changes |
+//! | permissions, per shard of namespaces and for all of them | a Role or RoleBinding there is updated or deleted |
 //! | LimitRanges, per namespace | a LimitRange in the namespace changes |
 //! | authority | a credential is revoked, or the Kubernetes version changes |
 //! | lifecycle, per namespace, CRD or ServiceCIDR | the object is created or is terminating |
@@ -18,11 +19,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use kontiki_storage::{Condition, Kept, Key, Revision, Transaction, View, Write, level};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use tokio::time::Instant;
 
 /// The tables that the admission marker covers.
@@ -42,13 +45,13 @@ const ADMISSION_TABLES: &[&str] = &[
 
 /// The tables whose updates and deletions the admission marker covers. A new object only adds a permission or an API. A replica
 /// that lacks it rejects the request, and a read barrier corrects that.
-const ADDITIVE_TABLES: &[&str] = &[
-    "apiservices.apiregistration.k8s.io",
-    "clusterrolebindings.rbac.authorization.k8s.io",
-    "clusterroles.rbac.authorization.k8s.io",
-    "rolebindings.rbac.authorization.k8s.io",
-    "roles.rbac.authorization.k8s.io",
-];
+const ADDITIVE_TABLES: &[&str] =
+    &[API_SERVICES, "clusterrolebindings.rbac.authorization.k8s.io", "clusterroles.rbac.authorization.k8s.io"];
+
+/// Like [`ADDITIVE_TABLES`], for the permissions markers.
+const PERMISSION_TABLES: &[&str] = &["rolebindings.rbac.authorization.k8s.io", "roles.rbac.authorization.k8s.io"];
+
+const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
 
 /// The key of the record that holds the cluster's Kubernetes version.
 #[doc(hidden)]
@@ -64,12 +67,45 @@ const CONTAINER_TABLES: &[&str] =
 
 const ADMISSION_MARKER: &str = "_rules/changed";
 const AUTHORITY_MARKER: &str = "_authority/changed";
+/// Sorts after the markers of the shards, so it is written last and is never older than they are.
+const ALL_PERMISSIONS_MARKER: &str = "_rules/permissions/all";
 
 /// How long the admission configuration must stay unchanged before writes rely on its marker again.
 const CHURN_QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 fn limit_ranges_marker(namespace: &str) -> Key {
     format!("_rules/limitranges/{namespace}").into()
+}
+
+/// Namespaces share 256 markers, which are never deleted. A marker that went away with its namespace would look unchanged to a
+/// replica that has never seen it, and older members would leave it behind. All releases must agree on the hash.
+fn permissions_marker(namespace: &str) -> String {
+    let shard = digest(&SHA256, namespace.as_bytes()).as_ref()[0];
+    format!("_rules/permissions/{shard}")
+}
+
+/// The marker for the Roles and RoleBindings that a request relies on.
+#[doc(hidden)]
+pub struct Permissions(String);
+
+impl Permissions {
+    pub fn in_namespace(namespace: &str) -> Permissions {
+        Permissions(permissions_marker(namespace))
+    }
+
+    pub fn in_all_namespaces() -> Permissions {
+        Permissions(ALL_PERMISSIONS_MARKER.to_owned())
+    }
+
+    /// The revision of the last change that may have withdrawn one of them.
+    pub fn revision(&self, view: &View) -> Revision {
+        view.kept(&self.0).map_or(0, Kept::modified)
+    }
+
+    /// Returns a condition that fails if one of them may have been withdrawn since `view`.
+    pub fn unchanged(&self, view: &View) -> Condition {
+        marker_unchanged(view, &self.0)
+    }
 }
 
 fn lifecycle_marker(container: &Key) -> Key {
@@ -118,8 +154,22 @@ pub fn is_terminating(json: &[u8]) -> bool {
     !serde_json::from_slice::<Object>(json).is_ok_and(|object| object.metadata.deletion_timestamp.is_none())
 }
 
+/// Whether a write is known to leave an object's `spec` as it is. The conditions must tie it to the record in `view`.
+fn keeps_spec(write: &Write, conditions: &[Condition], view: &View) -> bool {
+    #[derive(Deserialize, PartialEq)]
+    struct Object {
+        spec: Value,
+    }
+    let Write::Put { key, value, .. } = write else { return false };
+    let Some(old) = view.kept(key.as_str()) else { return false };
+
+    let decode = |json: &[u8]| serde_json::from_slice::<Object>(json).ok();
+    conditions.contains(&Condition::At(key.clone(), old.modified()))
+        && decode(&value[..]).is_some_and(|new| decode(&old.value()[..]) == Some(new))
+}
+
 /// Adds the marker updates for everything that the transaction writes. An object's markers are deleted with it.
-pub(super) fn mark(transaction: &mut Transaction) {
+pub(super) fn mark(transaction: &mut Transaction, local_view: impl Fn() -> View) {
     let rewrite = |key| Write::Put { key, value: Bytes::from_static(b"{}"), revision_at: None, expires_at: None };
     let mut markers = BTreeMap::new();
     let mut add = |marker: Write| drop(markers.insert(marker.key().clone(), marker));
@@ -133,12 +183,17 @@ pub(super) fn mark(transaction: &mut Transaction) {
         if changes_authority {
             add(rewrite(AUTHORITY_MARKER.into()));
         }
-        let may_withdraw = ADDITIVE_TABLES.contains(&table) && !is_new();
+        let keeps_route = table == API_SERVICES && keeps_spec(write, &transaction.conditions, &local_view());
+        let may_withdraw = ADDITIVE_TABLES.contains(&table) && !is_new() && !keeps_route;
         if changes_authority || may_withdraw || ADMISSION_TABLES.contains(&table) {
             add(rewrite(ADMISSION_MARKER.into()));
         }
 
         let namespace = key.as_str().split('/').nth(1).unwrap_or_default();
+        if PERMISSION_TABLES.contains(&table) && !is_new() {
+            add(rewrite(permissions_marker(namespace).into()));
+            add(rewrite(ALL_PERMISSIONS_MARKER.into()));
+        }
         match (table, write) {
             ("limitranges", _) => add(rewrite(limit_ranges_marker(namespace))),
             ("namespaces", Write::Delete { .. }) => add(Write::Delete { key: limit_ranges_marker(namespace) }),
@@ -198,6 +253,12 @@ pub fn admission_revision(view: &View) -> Revision {
     view.kept(ADMISSION_MARKER).map_or(0, Kept::modified)
 }
 
+/// The revision of the last change to the admission marker or any permissions marker.
+#[doc(hidden)]
+pub fn latest_revision(view: &View) -> Revision {
+    admission_revision(view).max(view.kept(ALL_PERMISSIONS_MARKER).map_or(0, Kept::modified))
+}
+
 #[cfg(test)]
 mod tests {
     use kontiki_api::discovery::BUILTIN;
@@ -214,7 +275,7 @@ mod tests {
             index += 1;
             let put = Write::Put { key: key.into(), value: Bytes::new(), revision_at: None, expires_at: None };
             let mut transaction = Transaction { conditions, writes: vec![put] };
-            mark(&mut transaction);
+            mark(&mut transaction, || store.view());
             let command = Command::Transact(transaction);
             let proposal = Proposal { client: 0, sequence: 0, acknowledged: 0, command };
             let outcomes = store.apply(LogPosition { index, ..LogPosition::default() }, [&proposal]).unwrap();
@@ -250,7 +311,7 @@ mod tests {
         state.apply(Command::Transact(put("namespaces/a", ACTIVE)));
         let conditions = conditions(&state.view());
         for mut change in changes {
-            mark(&mut change);
+            mark(&mut change, || state.view());
             state.apply(Command::Transact(change));
         }
         let outcome = state.apply(Command::Transact(Transaction { conditions, writes: Vec::new() }));
@@ -286,7 +347,7 @@ mod tests {
 
     #[test]
     fn new_permissions_disturb_no_write_but_changed_ones_do() {
-        let key = "rolebindings.rbac.authorization.k8s.io/a/b";
+        let key = "clusterrolebindings.rbac.authorization.k8s.io/a";
         let survives = |changes| survives(level::CONTENTION, changes, |view| unchanged(view, "pods", "a").collect());
         let create = Transaction { conditions: vec![Condition::Absent(key.into())], ..put(key, "{}") };
         let delete = Transaction { conditions: Vec::new(), writes: vec![Write::Delete { key: key.into() }] };
@@ -297,8 +358,58 @@ mod tests {
     }
 
     #[test]
+    fn changed_role_disturbs_only_writes_that_rely_on_its_namespace() {
+        let key = "roles.rbac.authorization.k8s.io/a/r";
+        let survives = |changes, permissions: Permissions| {
+            survives(level::CONTENTION, changes, |view| {
+                unchanged(view, "secrets", "").chain([permissions.unchanged(view)]).collect()
+            })
+        };
+        let create = Transaction { conditions: vec![Condition::Absent(key.into())], ..put(key, "{}") };
+        let delete =
+            |key: &str| Transaction { conditions: Vec::new(), writes: vec![Write::Delete { key: key.into() }] };
+
+        assert!(survives(vec![create], Permissions::in_namespace("a")));
+        assert!(survives(vec![put(key, "{}")], Permissions::in_namespace("b")));
+        assert!(!survives(vec![put(key, "{}")], Permissions::in_namespace("a")));
+        assert!(!survives(vec![put(key, "{}")], Permissions::in_all_namespaces()));
+        assert!(!survives(vec![delete(key), delete("namespaces/a")], Permissions::in_namespace("a")));
+    }
+
+    #[test]
+    fn permissions_markers_are_bounded_and_stable() {
+        let mut state = Volatile::default();
+        for namespace in (0..500).map(|number| format!("n{number}")) {
+            let mut change = put(&format!("roles.rbac.authorization.k8s.io/{namespace}/r"), "{}");
+            mark(&mut change, || state.view());
+            state.apply(Command::Transact(change));
+            let view = state.view();
+            assert!((1..=latest_revision(&view)).contains(&Permissions::in_namespace(&namespace).revision(&view)));
+        }
+        assert!(state.view().scan("_rules/").count() <= 257);
+        assert_eq!(permissions_marker("a"), "_rules/permissions/202");
+    }
+
+    #[test]
+    fn status_of_api_service_rewrites_no_marker() {
+        let key = "apiservices.apiregistration.k8s.io/v1.a";
+        let mut state = Volatile::default();
+        state.apply(Command::Transact(put(key, r#"{"spec":1,"status":1}"#)));
+        let stored = state.view().kept(key).unwrap().modified();
+        for (value, replaces, markers) in [
+            (r#"{"spec":1,"status":2}"#, stored, 0),
+            (r#"{"spec":2,"status":1}"#, stored, 1),
+            (r#"{"spec":1,"status":2}"#, stored + 1, 1),
+        ] {
+            let mut update = Transaction { conditions: vec![Condition::At(key.into(), replaces)], ..put(key, value) };
+            mark(&mut update, || state.view());
+            assert_eq!(update.writes.len(), 1 + markers, "{value} at {replaces}");
+        }
+    }
+
+    #[test]
     fn tables_of_rules_exist() {
-        for table in ADMISSION_TABLES.iter().chain(ADDITIVE_TABLES).chain(CONTAINER_TABLES) {
+        for table in ADMISSION_TABLES.iter().chain(ADDITIVE_TABLES).chain(PERMISSION_TABLES).chain(CONTAINER_TABLES) {
             assert!(BUILTIN.resources().any(|resource| &*resource.table == *table), "{table}");
         }
     }

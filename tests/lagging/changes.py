@@ -157,6 +157,32 @@ async def unbind_tester(scene: Scene) -> None:
     await scene.leader.call("DELETE", f"{RBAC}/clusterrolebindings/tester")
 
 
+def tester_binding(scene: Scene) -> dict[str, object]:
+    role = {"kind": "ClusterRole", "name": scene.name}
+    return {"metadata": {"name": "tester"}, "roleRef": role, "subjects": [{"kind": "User", "name": "tester"}]}
+
+
+async def bind_tester_in_namespaces(scene: Scene) -> None:
+    await unbind_tester(scene)
+    await scene.in_each_namespace("POST", "/rolebindings", tester_binding(scene), RBAC)
+
+
+async def unbind_tester_in_namespaces(scene: Scene) -> None:
+    await scene.in_each_namespace("DELETE", "/rolebindings/tester", api=RBAC)
+
+
+async def require_permission_in_other_namespace(scene: Scene) -> None:
+    await bind_tester_in_namespaces(scene)
+    check = "authorizer.group('').resource('pods').namespace('default').check('get').allowed()"
+    policy = {"matchConstraints": {"resourceRules": EVERYTHING}, "matchConditions": NOT_ADMIN}
+    await scene.create(
+        f"{ADMISSION}/validatingadmissionpolicies", {"spec": policy | {"validations": [{"expression": check}]}}
+    )
+    binding = {"policyName": scene.name, "validationActions": ["Deny"]}
+    await scene.create(f"{ADMISSION}/validatingadmissionpolicybindings", {"spec": binding})
+    await scene.create(f"{RBAC}/namespaces/default/rolebindings", tester_binding(scene))
+
+
 async def add_api_service(scene: Scene) -> None:
     group = f"new.{scene.group}"
     spec = {"group": group, "version": "v1", "service": ABSENT_SERVICE, "groupPriorityMinimum": 1, "versionPriority": 1}
@@ -216,6 +242,8 @@ CHANGES = {
     "account-deleted": Change(in_namespaces("DELETE", "/serviceaccounts/runner")),
     "binding-added": Change(lambda scene: scene.bind("tester", scene.name), unbind_tester),
     "binding-deleted": Change(unbind_tester),
+    "role-binding-deleted": Change(unbind_tester_in_namespaces, bind_tester_in_namespaces),
+    "other-binding-deleted": Change(delete_last_created, require_permission_in_other_namespace),
     "role-emptied": Change(patch(f"{RBAC}/clusterroles", {"rules": []})),
     "api-service-added": Change(add_api_service),
     "api-service-deleted": Change(delete_last_created, add_api_service),

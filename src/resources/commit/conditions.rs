@@ -36,7 +36,7 @@ fn depends_on_search(request: &Request, view: &View) -> bool {
     request.info.subresource == "eviction" || admission::searches_for_params(&attributes(request), view, operations)
 }
 
-/// Makes the transaction fail if any admission configuration has changed since `view`.
+/// Makes the transaction fail if any admission configuration, or a permission that it relies on, has changed since `view`.
 pub(super) fn add_for_unconfirmed_view(request: &Request, view: &View, transaction: &mut Transaction) {
     // Both phases of admission may have read the same object.
     transaction.conditions.dedup();
@@ -48,6 +48,7 @@ pub(super) fn add_for_unconfirmed_view(request: &Request, view: &View, transacti
         transaction.conditions.push(Condition::EmptyPrefix(quota_prefix(request.namespace())));
     }
     transaction.conditions.extend(configuration_unchanged(request, view));
+    transaction.conditions.push(request.permissions().unchanged(view));
 }
 
 /// Conditions on the CRDs of the custom resources that admission has read. A new default changes a policy's parameter too.

@@ -205,7 +205,7 @@ impl Exchange {
     }
 
     fn rules_revision(&self) -> Revision {
-        rules::admission_revision(&self.server.context.replica.store().view())
+        rules::latest_revision(&self.server.context.replica.store().view())
     }
 
     /// Brings the indexes of RBAC and APIServices, which follow the store with a short delay, up to its state.

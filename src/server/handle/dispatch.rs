@@ -321,6 +321,9 @@ impl Exchange {
         if !peer.is_in_process() {
             self.confirm(Proof::BarrierIfQuorum, None, timeouts).await?;
         }
+        // No marker covers the APIService's availability, which the barrier may have changed.
+        let current = self.server.aggregator.route(&self.info.path);
+        let service = current.as_deref().unwrap_or(service);
         // The other server has its own limits, so the seat is free as soon as the request is passed on.
         drop(seat);
 
