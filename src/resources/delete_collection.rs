@@ -10,7 +10,7 @@ use kontiki_store::split_key;
 use super::options::DeleteOptions;
 #[allow(deprecated)]
 pub use super::released::delete_collection;
-use super::{Request, delete, list};
+use super::{Request, delete, list, versions};
 
 /// Enough concurrent deletions to keep the Raft log busy.
 const MAX_CONCURRENT_DELETES: usize = 32;
@@ -50,7 +50,13 @@ pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Ke
         }
         outcome = outcome.and(deleted);
     }
-    outcome.map(|()| listed)
+    outcome?;
+
+    // Like the response to any write, this one shows no cached conversion.
+    if versions::has_converter(&request.resource) {
+        request.resource = versions::uncached(&request.resource);
+    }
+    Ok(listed)
 }
 
 /// Deletes one object, which may already be gone. Also returns the admission warnings.

@@ -89,7 +89,7 @@ pub enum Version {
 pub(super) async fn requested(request: &mut Request) -> Result<List<Kept>> {
     let mut options = Options::read(request)?;
     let (view, from) = if options.continues.is_empty() {
-        (first_page_view(request, options.version(request)?).await?, Start::default())
+        (first_page_view(request, &options.selection, options.version(request)?).await?, Start::default())
     } else {
         resume_from_token(request, &options.continues).await?
     };
@@ -107,13 +107,14 @@ pub(super) async fn requested(request: &mut Request) -> Result<List<Kept>> {
 }
 
 /// Returns the view for a list without a `continue` token.
-async fn first_page_view(request: &Request, version: Version) -> Result<View> {
+async fn first_page_view(request: &Request, selection: &Selection, version: Version) -> Result<View> {
     let view = view(request, version).await?;
     // A paging informer relists at its last revision. If no watch can resume from there, that list would make it loop.
     if let Version::Exact(revision) = version
         && request.query.text("resourceVersionMatch").is_empty()
     {
-        let resumable = request.context.types.check_resumable(&request.resource, revision).await;
+        let resumable =
+            request.context.types.check_resumable(&request.resource, selection, request.accept.shape, revision).await;
         resumable.map_err(|_| revision_too_old())?;
     }
     Ok(view)

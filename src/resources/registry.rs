@@ -19,6 +19,7 @@ use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
 pub use kontiki_base::protocol::DEFINITIONS;
+use kontiki_base::request::Shape;
 use kontiki_storage::{Compacted, Condition, Key, Record, Revision, Store, View};
 use kontiki_store::decode_stored;
 use kontiki_store::informer::{Index, Informer};
@@ -26,13 +27,16 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use self::read_rules::ReadRules;
+use self::read_rules::{ReadRules, hash_for_objects, hash_for_tables};
 use crate::release::{Choices, Releases};
+use crate::selection::Selection;
 use crate::settings::Settings;
 
 /// Keeps the registry up to date with the CustomResourceDefinitions.
 pub struct Types {
     store: Store,
+    /// The store's revision when this process began to follow it.
+    started_at: Revision,
     releases: Arc<Releases>,
     definitions: Arc<Informer<CrdIndex>>,
     current: ArcSwap<Snapshot>,
@@ -75,6 +79,8 @@ struct CompiledCrd {
     state: State,
     /// Shared with the earlier compilations that had the same rules.
     read_rules: Arc<ReadRules>,
+    /// The same for clients of tables, which also depend on the printer columns.
+    table_rules: Arc<ReadRules>,
     retirement: Arc<Retirement>,
 }
 
@@ -131,13 +137,12 @@ impl Index for CrdIndex {
             return;
         }
 
-        let read_rules = ReadRules::new(record, &object);
-        let read_rules = match self.by_key.get(&record.key) {
-            Some(previous) if previous.read_rules.is_same_as(&read_rules) => previous.read_rules.clone(),
-            _ => Arc::new(read_rules),
-        };
+        let previous = self.by_key.get(&record.key);
+        let read_rules = ReadRules::new(record, &object, hash_for_objects).or_same(previous.map(|crd| &crd.read_rules));
+        let table_rules =
+            ReadRules::new(record, &object, hash_for_tables).or_same(previous.map(|crd| &crd.table_rules));
         let resources = custom_resources(&Arc::new(Definition::compile(&object)));
-        let compiled = CompiledCrd { version, resources, state, read_rules, retirement: Arc::default() };
+        let compiled = CompiledCrd { version, resources, state, read_rules, table_rules, retirement: Arc::default() };
         self.by_key.insert(record.key.clone(), compiled);
         self.generation += 1;
     }
@@ -173,6 +178,7 @@ impl Types {
         let first = Snapshot { generation: 0, gates: served.chosen.gates, registry: served.builtin.clone() };
         Types {
             store: store.clone(),
+            started_at: store.applied_revision(),
             current: ArcSwap::from_pointee(first),
             releases,
             definitions: Informer::start(store, stopping),
@@ -301,9 +307,22 @@ impl Types {
     /// Checks that events alone can update a client that has the resource's objects as of `revision`.
     ///
     /// # Errors
-    /// A later change to the CRD may have altered how unchanged objects read.
-    pub(crate) async fn check_resumable(&self, resource: &Resource, revision: Revision) -> Result<(), Compacted> {
-        let read_rules = resource.custom().and_then(|_| self.read_entry(resource, |entry| entry.read_rules.clone()));
+    /// A later change to the CRD or its conversion webhook may have altered how unchanged objects read.
+    pub(crate) async fn check_resumable(
+        &self,
+        resource: &Resource,
+        selection: &Selection,
+        shape: Shape,
+        revision: Revision,
+    ) -> Result<(), Compacted> {
+        // This process doesn't know by which values the previous one has selected objects.
+        if selection.needs_converter(resource) && revision < self.started_at {
+            return Err(Compacted { requested: revision, compacted: self.started_at });
+        }
+
+        let rules_of =
+            |crd: &CompiledCrd| Arc::clone(if shape == Shape::Table { &crd.table_rules } else { &crd.read_rules });
+        let read_rules = resource.custom().and_then(|_| self.read_entry(resource, rules_of));
         match read_rules {
             Some(read_rules) => read_rules.check_unchanged_since(&self.store, revision).await,
             None => Ok(()),

@@ -3,6 +3,8 @@
 //! Records are immutable, so whatever is decoded from one is cached with it (`RecordCache`). Several functions exist
 //! twice: for an opened [`Record`], and for a [`Kept`] one, whose JSON is assembled only on a cache miss.
 
+mod past_values;
+
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -20,6 +22,7 @@ use kontiki_storage::{Event, Kept, Record};
 use kontiki_store::split_key;
 use serde::de::IgnoredAny;
 
+use self::past_values::{FieldName, PastValues};
 use crate::feeds::{Property, Scope, Topic};
 use crate::versions::{self, Derived, Slot, Source};
 
@@ -42,6 +45,8 @@ struct RecordCache {
     metadata: OnceLock<Range<u32>>,
     /// The record's other representations, such as protobuf.
     derived: Slot,
+    /// Boxed, because only types with a conversion webhook need it.
+    past_values: OnceLock<Box<PastValues>>,
 }
 
 impl RecordCache {
@@ -401,7 +406,13 @@ impl Selection {
 
     /// [`Self::matches`] for a kept record.
     pub(super) fn contains(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
-        self.is_candidate(resource, record) && self.matches_fields(resource, record)
+        self.is_candidate(resource, record) && self.fields.iter().all(|term| term.matches(resource, record))
+    }
+
+    /// Whether a client may hold the record: it is selected, or was before its conversion webhook was upgraded.
+    pub(super) fn has_contained(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
+        self.is_candidate(resource, record)
+            && self.fields.iter().all(|term| term.matches(resource, record) || term.matched_earlier(resource, record))
     }
 
     /// Whether the namespace, name and labels of `record` match.
@@ -415,24 +426,40 @@ impl Selection {
         }
         self.labels.matches(|key| label_of(record, key))
     }
+}
 
-    fn matches_fields(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
-        let (namespace, name) = split_key(resource, record.key());
-        self.fields.iter().all(|term| {
-            let equal = match &term.field {
-                Field::Name => term.value == name,
-                Field::Namespace => term.value == namespace,
-                Field::Stored(index, stored) => {
-                    fields_of(record, stored).get(*index).is_some_and(|value| *value == term.value)
+impl FieldTerm {
+    fn matches(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
+        let accepts = |value: Option<&str>| (value == Some(self.value.as_str())) == self.equal;
+        match self.field {
+            Field::Name => accepts(Some(split_key(resource, record.key()).1)),
+            Field::Namespace => accepts(Some(split_key(resource, record.key()).0)),
+            Field::Stored(index, stored) => accepts(fields_of(record, stored).get(index).map(String::as_str)),
+            Field::Custom(index) => {
+                // Unknown fields don't match `!=` either, so that a selector never deletes such an object.
+                let Ok(fields) = versions::custom_fields_of(resource, record) else { return false };
+                let value = fields.fields().get(index).map(String::as_str);
+                let is_match = accepts(value);
+                if is_match && let Some((field, value)) = self.converted_field(resource).zip(value) {
+                    record.derived::<RecordCache>().past_values.get_or_init(Box::default).remember(field, value);
                 }
-                Field::Custom(index) => match versions::custom_fields_of(resource, record) {
-                    Ok(fields) => fields.fields().get(*index).is_some_and(|value| *value == term.value),
-                    // Unknown fields don't match `!=` either, so that a selector never deletes such an object.
-                    Err(_) => return false,
-                },
-            };
-            equal == term.equal
-        })
+                is_match
+            }
+        }
+    }
+
+    /// Whether an earlier result of the conversion webhook meets the requirement.
+    fn matched_earlier(&self, resource: &Resource, record: &Kept) -> bool {
+        let Some(field) = self.converted_field(resource) else { return false };
+        let past_values = record.derived::<RecordCache>().past_values.get();
+        past_values.is_some_and(|past| past.any_matches(field, &self.value, self.equal))
+    }
+
+    /// The name of the field, if its values may come from a conversion webhook.
+    fn converted_field<'r>(&self, resource: &'r Resource) -> Option<FieldName<'r>> {
+        let Field::Custom(index) = self.field else { return None };
+        let version = resource.custom().filter(|_| versions::has_converter(resource))?;
+        Some((&resource.version[..], &version.selectable.get(index)?.name[..]))
     }
 }
 

@@ -172,10 +172,12 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         // If the revision isn't available yet, the watch itself returns the error.
         Some(Err(error)) if revision > 0 => (Vec::new(), revision, Source::Failed(error.into())),
         Some(Err(error)) => return Err(error),
-        None => match context.types.check_resumable(&request.resource, revision).await {
-            Ok(()) => (Vec::new(), revision, subscribe(revision)),
-            Err(compacted) => (Vec::new(), revision, Source::Failed(too_old(compacted).into())),
-        },
+        None => {
+            match context.types.check_resumable(&request.resource, &selection, request.accept.shape, revision).await {
+                Ok(()) => (Vec::new(), revision, subscribe(revision)),
+                Err(compacted) => (Vec::new(), revision, Source::Failed(too_old(compacted).into())),
+            }
+        }
     };
 
     let sends_initial_end = matches!(source, Source::Feed(_)) && bookmarks && send_initial_events == Some(true);
@@ -270,10 +272,9 @@ impl Watch {
     /// Returns the notice for an event, or `None` if the watch selects the object neither before nor after the event.
     fn select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
         self.comparisons += 1 + self.selection.requirements();
-        let is_selected = |record: &Option<Kept>| {
-            record.as_ref().is_some_and(|record| self.selection.contains(&self.resource, record))
-        };
-        let change = Change::between(is_selected(&event.previous), is_selected(&event.record));
+        let before = event.previous.as_ref().is_some_and(|record| self.selection.has_contained(&self.resource, record));
+        let after = event.record.as_ref().is_some_and(|record| self.selection.contains(&self.resource, record));
+        let change = Change::between(before, after);
         if change.is_none() {
             DISCARDED.inc();
         }

@@ -5,6 +5,7 @@
 //! can have this effect.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
@@ -30,9 +31,13 @@ const CRD_PATHS: [&[&str]; 6] = [
 const SCHEMA_KEYWORDS: [&str; 5] =
     ["type", "default", "nullable", "x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"];
 
+/// Hashes the parts of a CRD that affect one kind of client.
+type HashFn = fn(&Value) -> u64;
+
 /// The read rules of an established CRD.
 pub(super) struct ReadRules {
     key: Key,
+    hash_of: HashFn,
     hash: u64,
     /// The revision of the first record in which this process has seen the rules. After a restart or a snapshot, the
     /// rules may be older.
@@ -43,12 +48,22 @@ pub(super) struct ReadRules {
 
 impl ReadRules {
     /// `crd` is the decoded record.
-    pub fn new(record: &Record, crd: &Value) -> ReadRules {
-        ReadRules { key: record.key.clone(), hash: hash_of(crd), first_seen: record.modified, since: OnceCell::new() }
+    pub fn new(record: &Record, crd: &Value, hash_of: HashFn) -> ReadRules {
+        ReadRules {
+            key: record.key.clone(),
+            hash_of,
+            hash: hash_of(crd),
+            first_seen: record.modified,
+            since: OnceCell::new(),
+        }
     }
 
-    pub fn is_same_as(&self, other: &ReadRules) -> bool {
-        self.hash == other.hash
+    /// Keeps the previous rules, and thus their age, if they are the same.
+    pub fn or_same(self, previous: Option<&Arc<ReadRules>>) -> Arc<ReadRules> {
+        match previous {
+            Some(previous) if previous.hash == self.hash => previous.clone(),
+            _ => Arc::new(self),
+        }
     }
 
     /// Fails unless the rules are known to have applied ever since `revision`.
@@ -57,10 +72,10 @@ impl ReadRules {
             return Ok(());
         }
 
-        let ReadRules { hash, first_seen, .. } = *self;
+        let ReadRules { hash_of, hash, first_seen, .. } = *self;
         let store = store.clone();
         let key = self.key.clone();
-        let search = move || search_history(&store, &key, hash, first_seen);
+        let search = move || search_history(&store, &key, hash_of, hash, first_seen);
         let since = *self.since.get_or_init(|| compute::run(search)).await;
         if revision >= since { Ok(()) } else { Err(Compacted { requested: revision, compacted: since }) }
     }
@@ -68,7 +83,7 @@ impl ReadRules {
 
 /// Follows a CRD's events back from `first_seen`, and returns the oldest revision at which its rules had this hash.
 /// Compacted events count as changes.
-fn search_history(store: &Store, key: &Key, hash: u64, first_seen: Revision) -> Revision {
+fn search_history(store: &Store, key: &Key, hash_of: HashFn, hash: u64, first_seen: Revision) -> Revision {
     let view = store.view();
     let retained = view.kept_events_after(DEFINITIONS, store.compacted_revision_of(DEFINITIONS));
     let events: Vec<_> =
@@ -86,7 +101,7 @@ fn search_history(store: &Store, key: &Key, hash: u64, first_seen: Revision) -> 
     since
 }
 
-fn hash_of(crd: &Value) -> u64 {
+pub(super) fn hash_for_objects(crd: &Value) -> u64 {
     let mut hasher = DefaultHasher::new();
     for path in CRD_PATHS {
         crd.at(path).hash(&mut hasher);
@@ -96,17 +111,29 @@ fn hash_of(crd: &Value) -> u64 {
     let has_webhook = crd.text_at(&["spec", "conversion", "strategy"]) == "Webhook";
 
     // An object may be stored in any version, so all of them count.
-    let mut versions: Vec<&Value> = crd.list_at(&["spec", "versions"]).iter().collect();
-    versions.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
-    for version in versions {
+    for version in sorted_versions(crd) {
         version["name"].hash(&mut hasher);
         (has_webhook && version["storage"] == true).hash(&mut hasher);
-        for column in version.list_at(&["additionalPrinterColumns"]) {
-            (&column["type"], &column["jsonPath"]).hash(&mut hasher);
-        }
         hash_schema(&version["schema"]["openAPIV3Schema"], &mut hasher);
     }
     hasher.finish()
+}
+
+pub(super) fn hash_for_tables(crd: &Value) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hash_for_objects(crd).hash(&mut hasher);
+    for version in sorted_versions(crd) {
+        for column in version.list_at(&["additionalPrinterColumns"]) {
+            (&version["name"], &column["type"], &column["jsonPath"]).hash(&mut hasher);
+        }
+    }
+    hasher.finish()
+}
+
+fn sorted_versions(crd: &Value) -> Vec<&Value> {
+    let mut versions: Vec<&Value> = crd.list_at(&["spec", "versions"]).iter().collect();
+    versions.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
+    versions
 }
 
 fn hash_schema(schema: &Value, hasher: &mut DefaultHasher) {
@@ -142,7 +169,7 @@ mod tests {
     fn storage_version_counts_with_a_conversion_webhook() {
         let stored_in = |storage| {
             let versions = ["v1", "v2"].map(|name| json!({"name": name, "storage": name == storage}));
-            hash_of(&json!({"spec": {"conversion": {"strategy": "Webhook"}, "versions": versions}}))
+            hash_for_objects(&json!({"spec": {"conversion": {"strategy": "Webhook"}, "versions": versions}}))
         };
         assert_ne!(stored_in("v1"), stored_in("v2"));
     }
@@ -167,7 +194,7 @@ mod tests {
             ("/spec/conversion", "strategy", json!("Webhook"), true),
             (CLIENT, "service", json!({"name": "new"}), true),
             (VERSION, "name", json!("v2"), true),
-            (VERSION, "additionalPrinterColumns", json!([{"type": "string", "jsonPath": ".a"}]), true),
+            (VERSION, "additionalPrinterColumns", json!([{"type": "string", "jsonPath": ".a"}]), false),
             (MAP, "additionalProperties", json!(true), true),
             (LEAF, "default", json!({}), true),
             (LEAF, "nullable", json!(true), true),
@@ -177,7 +204,9 @@ mod tests {
         ] {
             let mut changed = crd.clone();
             changed.pointer_mut(parent).unwrap()[field] = value;
-            assert_eq!(hash_of(&changed) != hash_of(&crd), counts, "{parent}/{field}");
+            assert_eq!(hash_for_objects(&changed) != hash_for_objects(&crd), counts, "{parent}/{field}");
+            let counts_for_tables = counts || field == "additionalPrinterColumns";
+            assert_eq!(hash_for_tables(&changed) != hash_for_tables(&crd), counts_for_tables, "{parent}/{field}");
         }
     }
 }

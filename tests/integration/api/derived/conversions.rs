@@ -1,9 +1,9 @@
-//! A conversion webhook is upgraded or fails, while its CRD stays the same.
+//! A conversion webhook is upgraded or fails, while the read rules of its CRD stay the same.
 
 use serde_json::json;
 
 use super::informer::TABLE;
-use super::{Behavior, CRD, Webhook, apply, establish, lamps, spec_fields, versions};
+use super::{Behavior, CRD, Webhook, apply, establish, lamps, resource_version, spec_fields, versions};
 use crate::support::single::serve;
 
 #[test]
@@ -29,6 +29,46 @@ fn gets_and_writes_use_an_upgraded_webhook_at_once() {
     assert_eq!(server.put(&lamp, &object).json(), object, "an update that changes nothing");
     assert_eq!(server.delete(&lost_lamps).json()["items"], json!([]));
     assert_eq!(server.get(&format!("{}/a", lamps("v1"))).json()["spec"], spec);
+    assert_eq!(server.delete(&lamps("v2")).json()["items"][0]["spec"], spec);
+}
+
+#[test]
+fn watch_removes_objects_that_were_selected_before_an_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let (running, server) = serve(dir.path(), &[]);
+    let webhook = Webhook::start(Behavior::Lossy);
+    establish(&server, webhook.conversion(1));
+    for name in ["deleted", "updated"] {
+        apply(&server, "v1", name, json!({"spec": {"mode": "dim"}})).ok();
+    }
+    let watches = ["%3Dlost", "!%3Ddim"].map(|requirement| {
+        let path = format!("{}?fieldSelector=spec.mode{requirement}", lamps("v2"));
+        let list = server.get(&path).json();
+        assert_eq!(list["items"].as_array().unwrap().len(), 2);
+        format!("{path}&watch=1&resourceVersion={}", resource_version(&list))
+    });
+
+    webhook.switch_to(Behavior::Faithful);
+    // A new `caBundle` discards the cached conversions, as their expiry would.
+    server.patch(CRD, &json!({"spec": {"conversion": webhook.conversion(2)}})).ok();
+    apply(&server, "v1", "never-selected", json!({"spec": {"mode": "dim"}})).ok();
+    for name in ["never-selected", "deleted"] {
+        server.delete(&format!("{}/{name}", lamps("v1"))).ok();
+    }
+    server.patch(&format!("{}/updated", lamps("v1")), &json!({"spec": {"note": "new"}})).ok();
+
+    for path in &watches {
+        let mut watch = server.watch(path);
+        for name in ["deleted", "updated"] {
+            let event = watch.next().unwrap();
+            assert_eq!(event["type"], "DELETED", "{event}");
+            assert_eq!(event["object"]["metadata"]["name"], name);
+        }
+    }
+
+    running.stop();
+    let (_running, server) = serve(dir.path(), &[]);
+    assert_eq!(server.watch(&watches[0]).next().unwrap()["object"]["code"], 410);
 }
 
 #[test]

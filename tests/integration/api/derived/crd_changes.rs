@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::informer::TABLE;
 use super::{Behavior, CRD, Webhook, apply, establish, lamps, resource_version, spec_fields, versions};
 use crate::support::single::serve;
 use crate::support::{Client, assert_has};
@@ -49,6 +50,22 @@ fn only_changes_that_affect_objects_force_a_relist_also_after_a_restart() {
     running.stop();
     let (_running, server) = serve(dir.path(), &[]);
     check(&server);
+}
+
+#[test]
+fn printer_columns_force_only_clients_of_tables_to_relist() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    establish(&server, Value::Null);
+    let watch = watch_after(&server.get(&lamps("v1")).json());
+
+    let mut versions = versions(&spec_fields());
+    versions[0]["additionalPrinterColumns"][0]["jsonPath"] = ".spec.note".into();
+    server.patch(CRD, &json!({"spec": {"versions": versions}})).ok();
+    let lamp = apply(&server, "v1", "a", json!({"spec": {}})).json();
+
+    assert_eq!(server.watch(&watch).next().unwrap()["object"], lamp);
+    assert_eq!(server.with_header("accept", TABLE).watch(&watch).next().unwrap()["object"]["code"], 410);
 }
 
 #[test]
