@@ -13,7 +13,7 @@ use super::shape::{AdditionalProperties, Check, Shape, Type};
 use super::unique::{ItemsByKey, is_unchanged};
 use kontiki_values::codec::go;
 use kontiki_values::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
-use kontiki_values::go_regex::WorkingSet;
+use kontiki_values::go_regex::{self, WorkingSet};
 use kontiki_values::openapi::formats::Format;
 use kontiki_values::release::Release;
 
@@ -35,7 +35,7 @@ pub(super) fn validate_in(
     base_path: &str,
 ) -> Errors {
     let patterns = &mut WorkingSet::default();
-    let mut validator = Validator { release, base_path, patterns, errors: Errors::default() };
+    let mut validator = Validator { release, base_path, patterns, errors: Errors::default(), skipped_pattern: false };
     validator.check_ratcheted(shape, value, old, &Path::new(""));
     let mut seen = HashSet::new();
     validator.errors.retain(|error| seen.insert(error.to_string()));
@@ -49,6 +49,8 @@ struct Validator<'r> {
     base_path: &'r str,
     patterns: &'r mut WorkingSet,
     errors: Errors,
+    /// Whether a pattern was too large to evaluate. Only imported CRDs have such patterns.
+    skipped_pattern: bool,
 }
 
 /// The result of validating one of several alternatives.
@@ -57,6 +59,8 @@ struct Attempt {
     /// The number of checks that passed. If all alternatives fail, the errors of the one with the most matches are
     /// reported.
     matches: u32,
+    /// The attempt has failed, but might have passed if all patterns had been evaluated.
+    is_inconclusive: bool,
 }
 
 impl Attempt {
@@ -200,9 +204,22 @@ impl Validator<'_> {
             base_path: self.base_path,
             patterns: self.patterns,
             errors: Errors::default(),
+            skipped_pattern: false,
         };
         let matches = validator.check_value(shape, value, None, name);
-        Attempt { errors: validator.errors, matches }
+        let Validator { errors, skipped_pattern, .. } = validator;
+        let is_inconclusive = skipped_pattern && !errors.is_empty();
+        self.skipped_pattern |= is_inconclusive;
+        Attempt { errors, matches, is_inconclusive }
+    }
+
+    /// Like [`Self::attempt`], where a failure can make the value valid. Rejects the value if the attempt is inconclusive.
+    fn conclusive_attempt(&mut self, shape: &Shape, value: &Value, name: &Path<'_>) -> Attempt {
+        let attempt = self.attempt(shape, value, name);
+        if attempt.is_inconclusive {
+            self.fail_at_base(format!("{} can't be validated: a pattern exceeds Kontiki's limits", quoted(name)));
+        }
+        attempt
     }
 
     /// Validates `anyOf`, `oneOf`, `allOf` and `not`.
@@ -213,7 +230,7 @@ impl Validator<'_> {
                 Check::AnyOf(shapes) => matches += self.check_any_of(shapes, value, name),
                 Check::OneOf(shapes) => matches += self.check_one_of(shapes, value, name),
                 Check::AllOf(shapes) => matches += self.check_all_of(shapes, value, name),
-                Check::Not(shape) if self.attempt(shape, value, name).errors.is_empty() => {
+                Check::Not(shape) if self.conclusive_attempt(shape, value, name).errors.is_empty() => {
                     self.fail_at_base(format!("{} must not validate the schema (not)", quoted(name)));
                 }
                 _ => {}
@@ -248,7 +265,7 @@ impl Validator<'_> {
         // The first valid alternative, or else the failed one with the most matches.
         let mut closest: Option<Attempt> = None;
         for shape in shapes {
-            let attempt = self.attempt(shape, value, name);
+            let attempt = self.conclusive_attempt(shape, value, name);
             let is_valid = attempt.errors.is_empty();
             if valid_count == 0 && (is_valid || attempt.is_closer_than(closest.as_ref())) {
                 closest = Some(attempt);
@@ -305,6 +322,7 @@ impl Validator<'_> {
                         break;
                     }
                     Err(why) => {
+                        self.skipped_pattern |= go_regex::reports_limit(&why);
                         self.fail_constraint(name, text, &format!("match '{pattern}, but pattern is invalid: {why}'"));
                         break;
                     }
@@ -656,5 +674,22 @@ mod tests {
         let text = "[status.x: Invalid value: \"integer\": x in body must be of type string: \"integer\", \
                     status.y: Required value]";
         assert_eq!(errors.to_string(), text);
+    }
+
+    #[test]
+    fn oversized_pattern_never_makes_a_value_valid() {
+        let oversized = json!({"pattern": format!("b|{}", "a".repeat(70_000))});
+        let matching = json!({"pattern": "b"});
+        for schema in [
+            json!({"not": oversized}),
+            json!({"not": {"anyOf": [oversized]}}),
+            json!({"not": {"not": {"not": oversized}}}),
+            json!({"oneOf": [oversized, matching]}),
+        ] {
+            let found = errors(schema.clone(), json!("b"), None);
+            assert!(found.iter().any(|error| error.ends_with("a pattern exceeds Kontiki's limits")));
+            assert!(errors(schema, json!("b"), Some(json!("b"))).is_empty(), "unchanged values are ratcheted");
+        }
+        assert!(errors(json!({"anyOf": [oversized, matching]}), json!("b"), None).is_empty());
     }
 }
