@@ -9,7 +9,7 @@
 //! PING has processed the GOAWAY before, however long it was stalled.
 //!
 //! Because the wrapper sees all frames, it also reports pings and their answers for the detection of dead clients, and
-//! unfinished header blocks for their memory limit.
+//! header blocks for their memory limit.
 
 use std::io;
 use std::pin::Pin;
@@ -135,20 +135,25 @@ impl<S> ConfirmedGoaway<S> {
 
     /// Tracks the frames that were sent, to notice the first GOAWAY and the PING after it.
     fn written(&mut self, bytes: &[u8]) {
-        self.outgoing.scan(bytes, |frame| match (&self.state, frame) {
-            (State::Open, [_, _, _, GOAWAY, _, _, _, _, _, last @ ..]) if last.starts_with(&NO_LAST_STREAM) => {
-                self.state = State::GoawayWritten;
+        self.outgoing.scan(bytes, |frame| {
+            if let Some(header_blocks) = &mut self.header_blocks {
+                header_blocks.observe_sent(frame);
             }
-            (state, &[_, _, _, PING, flags, ..]) if flags & ACK == 0 => {
-                self.traffic.record_ping();
-                if matches!(state, State::GoawayWritten)
-                    && let Ok(mut answer) = <[u8; PING_FRAME_BYTES]>::try_from(frame)
-                {
-                    answer[FLAGS_OFFSET] = ACK;
-                    self.state = State::AwaitingAnswer { answer, read: 0 };
+            match (&self.state, frame) {
+                (State::Open, [_, _, _, GOAWAY, _, _, _, _, _, last @ ..]) if last.starts_with(&NO_LAST_STREAM) => {
+                    self.state = State::GoawayWritten;
                 }
+                (state, &[_, _, _, PING, flags, ..]) if flags & ACK == 0 => {
+                    self.traffic.record_ping();
+                    if matches!(state, State::GoawayWritten)
+                        && let Ok(mut answer) = <[u8; PING_FRAME_BYTES]>::try_from(frame)
+                    {
+                        answer[FLAGS_OFFSET] = ACK;
+                        self.state = State::AwaitingAnswer { answer, read: 0 };
+                    }
+                }
+                _ => {}
             }
-            _ => {}
         });
     }
 

@@ -4,6 +4,7 @@
 //! then until the response ends ([`admit`]). A request is served with all of its headers or not at all: without an
 //! impersonation header, it would run with the permissions of the proxy.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, LazyLock};
 
@@ -23,6 +24,14 @@ const HEADER_OVERHEAD_BYTES: usize = 72;
 const MAX_HEADERS: usize = 20_000;
 /// Arriving HTTP/1 headers claim memory in steps of this size.
 const CLAIM_BYTES: usize = 64 << 10;
+// HTTP/2 frame types and flags.
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const PUSH_PROMISE: u8 = 5;
+const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
 const NO_MEMORY: &str = "too many requests with large headers are in progress, please try again later";
 
 pub(crate) static REJECTED: LazyLock<IntCounter> = LazyLock::new(|| {
@@ -123,27 +132,82 @@ fn parse_header(line: &[u8]) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::from_bytes(parts.next()?.trim_ascii()).ok()?))
 }
 
+/// The fixed part of an HTTP/2 frame.
+struct FrameHeader {
+    length: usize,
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
+impl FrameHeader {
+    fn parse(frame: &[u8]) -> Option<FrameHeader> {
+        let [high, middle, low, kind, flags, stream @ ..] = *frame.first_chunk::<9>()?;
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+        // The highest bit is reserved.
+        Some(FrameHeader { length, kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+    }
+}
+
 /// Reserves memory while an HTTP/2 client is between the frames of one header block, where it could pause indefinitely.
+/// Also reserves memory for large trailers, which h2 keeps for as long as nobody reads the request body.
 pub(crate) struct HeaderBlocks {
     budget: Arc<HeaderBudget>,
     is_in_block: bool,
     claim: Option<Claim>,
+    /// The newest stream. Another header block on this or an earlier stream contains trailers.
+    last_stream: u32,
+    /// By stream. Trailers that arrive after the end of their response stay charged until the connection closes.
+    trailer_claims: HashMap<u32, Claim>,
+    is_over_budget: bool,
 }
 
 impl HeaderBlocks {
     pub fn new(budget: Arc<HeaderBudget>) -> HeaderBlocks {
-        HeaderBlocks { budget, is_in_block: false, claim: None }
+        HeaderBlocks {
+            budget,
+            is_in_block: false,
+            claim: None,
+            last_stream: 0,
+            trailer_claims: HashMap::new(),
+            is_over_budget: false,
+        }
     }
 
     /// Notes a received frame, given its first bytes.
     pub fn observe(&mut self, frame: &[u8]) {
-        const HEADERS: u8 = 1;
-        const PUSH_PROMISE: u8 = 5;
-        const CONTINUATION: u8 = 9;
-        const END_HEADERS: u8 = 4;
+        let Some(frame) = FrameHeader::parse(frame) else { return };
+        if matches!(frame.kind, HEADERS | PUSH_PROMISE | CONTINUATION) {
+            self.is_in_block = frame.flags & END_HEADERS == 0;
+        }
+        match frame.kind {
+            HEADERS if frame.stream > self.last_stream => self.last_stream = frame.stream,
+            HEADERS => self.charge_trailers(&frame),
+            RST_STREAM => drop(self.trailer_claims.remove(&frame.stream)),
+            _ => {}
+        }
+    }
 
-        if let [_, _, _, HEADERS | PUSH_PROMISE | CONTINUATION, flags, ..] = *frame {
-            self.is_in_block = flags & END_HEADERS == 0;
+    /// Notes a sent frame, given its first bytes.
+    pub fn observe_sent(&mut self, frame: &[u8]) {
+        let Some(frame) = FrameHeader::parse(frame) else { return };
+        let ends_response = matches!(frame.kind, DATA | HEADERS) && frame.flags & END_STREAM != 0;
+        if ends_response || frame.kind == RST_STREAM {
+            self.trailer_claims.remove(&frame.stream);
+        }
+    }
+
+    fn charge_trailers(&mut self, first_frame: &FrameHeader) {
+        let max_bytes = 2 * self.budget.max_bytes;
+        // With header compression, each byte can be a header.
+        let bytes =
+            if self.is_in_block { max_bytes } else { max_bytes.min(first_frame.length * HEADER_OVERHEAD_BYTES) };
+        if bytes <= ORDINARY_BYTES {
+            return;
+        }
+        match self.budget.claim_arriving(bytes) {
+            Some(claim) => drop(self.trailer_claims.insert(first_frame.stream, claim)),
+            None => self.is_over_budget = true,
         }
     }
 
@@ -154,10 +218,11 @@ impl HeaderBlocks {
         } else if self.claim.is_none() {
             // With header compression, even one frame can reach the size limit, which counts about half of the memory.
             self.claim = self.budget.claim_arriving(2 * self.budget.max_bytes);
-            if self.claim.is_none() {
-                REJECTED.inc();
-                return Err(io::Error::other(NO_MEMORY));
-            }
+            self.is_over_budget |= self.claim.is_none();
+        }
+        if self.is_over_budget {
+            REJECTED.inc();
+            return Err(io::Error::other(NO_MEMORY));
         }
         Ok(())
     }
@@ -198,5 +263,24 @@ mod tests {
         assert!(paused_client(0).is_some());
         running.pop();
         assert_eq!(error_code(5_000), None);
+    }
+
+    #[test]
+    fn large_trailers_are_charged_until_their_stream_ends() {
+        let mut blocks = HeaderBlocks::new(Arc::new(HeaderBudget::new(MemoryLimit(96 << 20))));
+        let frame = |kib: u8, kind: u8, flags: u8, stream: u8| [0, 4 * kib, 0, kind, flags, 0, 0, 0, stream];
+        let send_request = |blocks: &mut HeaderBlocks, stream: u8, trailer_kib: u8| {
+            blocks.observe(&frame(16, HEADERS, END_HEADERS, stream));
+            blocks.observe(&frame(trailer_kib, HEADERS, END_HEADERS | END_STREAM, stream));
+            blocks.update_claim()
+        };
+        for stream in (1..24).step_by(2) {
+            send_request(&mut blocks, stream, 16).unwrap();
+        }
+        send_request(&mut blocks, 25, 1).expect("small trailers need no budget");
+
+        blocks.observe_sent(&frame(0, DATA, END_STREAM, 1));
+        blocks.observe(&frame(0, RST_STREAM, 0, 3));
+        assert_eq!([27, 29, 31].map(|stream| send_request(&mut blocks, stream, 16).is_ok()), [true, true, false]);
     }
 }
