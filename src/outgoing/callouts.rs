@@ -5,6 +5,7 @@
 //! `NAME.NAMESPACE.svc`. Error messages are worded like client-go's, which runbooks and web pages quote.
 
 mod error;
+mod gzip;
 #[doc(hidden)]
 pub mod hosts;
 mod response;
@@ -15,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
+use http::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT,
+};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
@@ -39,6 +42,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::download::Downloader;
+use super::client::headers::AcceptsGzip;
 use super::client::{Outgoing, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
 use super::pools::Pools;
@@ -71,8 +75,6 @@ const MAX_LONG_RESPONSES: usize = 8;
 /// Maximum number of retries that the server requests by `Retry-After`.
 const MAX_RETRIES: usize = 10;
 const MAX_REDIRECTS: usize = 10;
-/// hyper's error for response headers that are too long or too many. Go accepts 10 MiB.
-const HEAD_TOO_LARGE: &str = "message head is too large";
 
 /// Creates a replica's webhooks and HTTP clients, which share connections and concurrency limits.
 pub struct Callouts {
@@ -268,6 +270,12 @@ impl Client {
         }
     }
 
+    /// Sends an upgrade request on a new connection. A pooled one might be closing, and an upgrade can't be repeated.
+    #[doc(hidden)]
+    pub async fn upgrade(&self, request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
+        Box::pin(self.pools.upgrade(self.endpoint.as_deref(), request)).await
+    }
+
     /// Returns a client for the same server whose responses can be paused without blocking an egress proxy.
     #[doc(hidden)]
     pub fn downloader(&self) -> Downloader {
@@ -282,10 +290,17 @@ impl Client {
         headers: HeaderMap,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, CalloutError> {
-        let (head, body) = self.request(Method::GET, url, headers, Bytes::new()).await?.into_parts();
+        let (mut head, body) = self.request(Method::GET, url, headers, Bytes::new()).await?.into_parts();
         let body = Limited::new(body, max_bytes).collect().await;
-        let body = body.map_err(|cause| CalloutError::sending(&Method::GET, url, cause))?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        let failed = |cause: &dyn std::fmt::Display| CalloutError::sending(&Method::GET, url, cause);
+        let mut body = body.map_err(|cause| failed(&cause))?.to_bytes();
+        if gzip::is_compressed(&head.headers) {
+            let plain = gzip::decompress(&body, max_bytes).map_err(|cause| failed(&cause))?;
+            body = plain.ok_or_else(|| failed(&"length limit exceeded"))?;
+            head.headers.remove(CONTENT_ENCODING);
+            head.headers.remove(CONTENT_LENGTH);
+        }
+        Ok(Response::from_parts(head, body))
     }
 
     /// Sends a request with a JSON body. Follows redirects, like Go's client.
@@ -319,9 +334,14 @@ impl Client {
             }
             *request.method_mut() = method.clone();
             *request.uri_mut() = uri.clone();
+            request.extensions_mut().insert(AcceptsGzip);
 
             let response = self.send(request).await.map_err(|cause| {
-                if cause.to_string() == HEAD_TOO_LARGE { CalloutError::oversized(cause) } else { failed(&cause) }
+                if cause.is_own_limit {
+                    CalloutError::oversized(format_args!("reading the headers: {cause}"))
+                } else {
+                    failed(&cause)
+                }
             })?;
             let Some(location) = redirect_target(&response, &uri) else { return Ok(response) };
 
@@ -573,5 +593,19 @@ mod tests {
         for (millis, text) in [(1000, "1s"), (9001, "10s"), (60_000, "1m0s"), (3_661_000, "1h1m1s")] {
             assert_eq!(go_seconds(Duration::from_millis(millis)), text);
         }
+    }
+
+    #[tokio::test]
+    async fn upgrade_waits_for_a_slow_tls_handshake() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}/", listener.local_addr().unwrap());
+        let client = Client::new(Route::direct(), &Trust::Anybody, None).unwrap();
+        let request = Request::get(url).body(Either::Right(Full::default())).unwrap();
+        let upgrade = tokio::spawn(async move { client.upgrade(request).await.is_ok() });
+        let (stream, _) = listener.accept().await.unwrap();
+        assert_eq!(stream.peek(&mut [0]).await.unwrap(), 1, "the handshake has begun");
+
+        tokio::time::pause();
+        assert!(tokio::time::timeout(Duration::from_secs(600), upgrade).await.is_err());
     }
 }

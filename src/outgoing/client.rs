@@ -5,6 +5,7 @@
 #[doc(hidden)]
 pub mod download;
 pub(crate) mod headers;
+pub(crate) mod own_limits;
 
 use std::error::Error;
 use std::io;
@@ -212,6 +213,11 @@ impl Connector {
         Connector { endpoint: Some(endpoint.to_owned()), ..self.clone() }
     }
 
+    /// Returns a connector for upgrades. As in kube-apiserver, they use HTTP/1.1, and their TLS handshake has no timeout.
+    pub(crate) fn for_upgrades(self) -> Connector {
+        Connector { local_tls: self.tls.clone(), handshake_timeout: Duration::MAX, ..self }
+    }
+
     pub(crate) fn pool(
         self,
         executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
@@ -343,6 +349,8 @@ pub struct SendError {
     pub tls: bool,
     /// The backend closed the connection without a response.
     pub closed: bool,
+    /// The response may have been dropped for a limit that kube-apiserver doesn't have.
+    pub(crate) is_own_limit: bool,
     message: String,
 }
 
@@ -355,12 +363,14 @@ impl From<&hyper_util::client::legacy::Error> for SendError {
 impl SendError {
     /// There is no address to connect to.
     pub(crate) fn unreachable(message: String) -> SendError {
-        SendError { connecting: true, tls: false, closed: false, message }
+        SendError { connecting: true, tls: false, closed: false, is_own_limit: false, message }
     }
 
     /// Describes an error by its underlying cause.
     fn new(error: &(dyn Error + 'static), connecting: bool) -> SendError {
-        let mut described = SendError { connecting, tls: false, closed: false, message: error.to_string() };
+        let is_own_limit = !connecting && own_limits::rejected_head(error);
+        let mut described =
+            SendError { connecting, tls: false, closed: false, is_own_limit, message: error.to_string() };
         let mut cause: Option<&(dyn Error + 'static)> = error.source();
         while let Some(error) = cause {
             described.message = error.to_string();

@@ -162,11 +162,24 @@ impl Pools {
 
     /// Returns a downloader with this route and these TLS settings. It dials `endpoint`, or else the server in the URI.
     pub fn downloader(&self, endpoint: Option<&str>) -> Downloader {
-        let connector = match endpoint {
+        Downloader::from_webhook_connector(self.connector_to(endpoint))
+    }
+
+    /// Sends an upgrade request on a new connection to `endpoint`, or else to the server in the URI.
+    pub async fn upgrade(
+        &self,
+        endpoint: Option<&str>,
+        request: Request<Outgoing>,
+    ) -> Result<Response<Incoming>, SendError> {
+        let client = self.connector_to(endpoint).for_upgrades().pool(TokioExecutor::new(), 0);
+        resend::send(&client, request).await.map_err(|error| SendError::from(&error))
+    }
+
+    fn connector_to(&self, endpoint: Option<&str>) -> Connector {
+        match endpoint {
             Some(endpoint) => self.connector.pinned_to(endpoint),
             None => self.connector.clone(),
-        };
-        Downloader::from_webhook_connector(connector)
+        }
     }
 
     /// Returns a few ready endpoints in random order, or none if the server isn't reached through endpoints.

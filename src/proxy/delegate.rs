@@ -72,7 +72,7 @@ impl Backends {
         let is_head = client.method == Method::HEAD;
         let request = target.with_body(client.method, headers, Either::Left(client.body))?;
         if let Some(upgrade) = upgrade {
-            let response = server.client.send(request).await.map_err(|error| upgrade_error(&error))?;
+            let response = server.client.upgrade(request).await.map_err(|error| upgrade_error(&error))?;
             return self.finish_upgrade(upgrade, response, Traffic::Opaque, permit);
         }
 

@@ -8,6 +8,9 @@ use kontiki_api::field::go_quote;
 use crate::review_queue::Unanswered;
 use crate::urls;
 
+const OVERLOADED: &str = "too many other reviews are waiting for the webhook";
+const OVERSIZED: &str = "the response exceeds Kontiki's limits";
+
 /// The reason for a failed call.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
@@ -48,14 +51,14 @@ impl CalloutError {
     pub(super) fn unanswered(url: &str, why: Unanswered) -> CalloutError {
         let (cause, code, kind) = match why {
             Unanswered::TimedOut => ("context deadline exceeded", 503, ErrorKind::Timeout),
-            Unanswered::Overloaded => ("too many other reviews are waiting for the webhook", 429, ErrorKind::OwnLimit),
+            Unanswered::Overloaded => (OVERLOADED, 429, ErrorKind::OwnLimit),
         };
         CalloutError { code, kind, ..CalloutError::sending(&Method::POST, url, cause) }
     }
 
     /// The error for a response that kube-apiserver would have read.
     pub fn oversized(cause: impl Display) -> CalloutError {
-        let message = format!("the response exceeds Kontiki's limits: {cause}");
+        let message = format!("{OVERSIZED}: {cause}");
         CalloutError { message, code: 500, kind: ErrorKind::OwnLimit }
     }
 
@@ -63,6 +66,11 @@ impl CalloutError {
     /// failure policy may ignore the error.
     pub fn is_own_limit(&self) -> bool {
         self.kind == ErrorKind::OwnLimit
+    }
+
+    /// Like [`Self::is_own_limit`], for a message that quotes the error.
+    pub fn reports_own_limit(message: &str) -> bool {
+        message.contains(OVERLOADED) || message.contains(OVERSIZED)
     }
 
     /// Whether our own deadline has passed. A timeout that the server reports doesn't count.

@@ -1,5 +1,6 @@
 //! Receives a webhook's response within our memory limits, and decodes it as client-go does.
 
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, LazyLock};
 
@@ -13,11 +14,13 @@ use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_base::metrics::{Counted, gauge};
+use kontiki_limits::compute;
 use prometheus::IntGauge;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::CalloutError;
+use super::{CalloutError, gzip};
+use crate::client::own_limits;
 
 /// Responses above this size count against [`MAX_LONG_RESPONSES`](super::MAX_LONG_RESPONSES).
 const LONG_RESPONSE_BYTES: usize = 64 << 10;
@@ -63,30 +66,42 @@ impl WebhookResponse {
         let status = response.status().as_u16();
         let content_type = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let content_type = content_type.unwrap_or_default().to_owned();
+        let is_compressed = gzip::is_compressed(response.headers());
+
         let mut body = BytesMut::new();
         let mut permit = None;
         let mut frames = Limited::new(response.into_body(), max_bytes);
         while let Some(frame) = frames.frame().await {
             let frame = frame.map_err(|error| {
-                // With an error status, the call has failed whatever the body says.
-                if error.is::<LengthLimitError>() && SUCCESS.contains(&status) {
-                    return CalloutError::oversized(format_args!("the body is longer than {max_bytes} bytes"));
+                if error.is::<LengthLimitError>() {
+                    too_long(status, max_bytes)
+                } else if SUCCESS.contains(&status) && own_limits::closed_connection(&*error) {
+                    CalloutError::oversized(error)
+                } else {
+                    unreadable(error)
                 }
-                let cause = "unexpected error when reading response body. Please retry. Original error";
-                CalloutError::unavailable(format!("{cause}: {error}"))
             })?;
             let Ok(data) = frame.into_data() else { continue };
             if permit.is_none() && body.len() + data.len() > LONG_RESPONSE_BYTES {
-                permit = permits.clone().try_acquire_owned().ok();
-                if permit.is_none() {
-                    *was_held_up = true;
-                    let _waiting = Counted::new(WAITING_RESPONSES.clone());
-                    permit = permits.clone().acquire_owned().await.ok();
-                }
+                permit = acquire(permits, was_held_up).await;
             }
             body.extend_from_slice(&data);
         }
-        Ok(WebhookResponse { status, content_type, body: body.freeze(), _permit: permit })
+
+        let mut body = body.freeze();
+        if is_compressed {
+            let mut plain = gzip::decompress(&body, LONG_RESPONSE_BYTES.min(max_bytes)).map_err(unreadable)?;
+            if plain.is_none() {
+                if permit.is_none() {
+                    permit = acquire(permits, was_held_up).await;
+                }
+                // The webhook has answered, so a timeout from here on is our fault.
+                *was_held_up = true;
+                plain = compute::run(move || gzip::decompress(&body, max_bytes)).await.map_err(unreadable)?;
+            }
+            body = plain.ok_or_else(|| too_long(status, max_bytes))?;
+        }
+        Ok(WebhookResponse { status, content_type, body, _permit: permit })
     }
 
     pub fn is_success(&self) -> bool {
@@ -169,8 +184,34 @@ impl WebhookResponse {
     }
 }
 
+/// Takes the permit for a long response, and sets `was_held_up` if it has to wait.
+async fn acquire(permits: &Arc<Semaphore>, was_held_up: &mut bool) -> Option<OwnedSemaphorePermit> {
+    if let Ok(permit) = permits.clone().try_acquire_owned() {
+        return Some(permit);
+    }
+    *was_held_up = true;
+    let _waiting = Counted::new(WAITING_RESPONSES.clone());
+    permits.clone().acquire_owned().await.ok()
+}
+
+fn too_long(status: u16, max_bytes: usize) -> CalloutError {
+    let cause = format!("the body is longer than {max_bytes} bytes");
+    // With an error status, the call has failed whatever the body says.
+    if SUCCESS.contains(&status) { CalloutError::oversized(cause) } else { unreadable(cause) }
+}
+
+fn unreadable(cause: impl Display) -> CalloutError {
+    CalloutError::unavailable(format!(
+        "unexpected error when reading response body. Please retry. Original error: {cause}"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
     use futures_util::FutureExt;
     use http_body_util::Full;
 
@@ -239,5 +280,27 @@ mod tests {
         drop(first);
         assert!(matches!(second.await, Ok((_, true))));
         assert!(receive(long, long - 1).await.is_err_and(|error| error.is_own_limit()));
+    }
+
+    #[tokio::test]
+    async fn compressed_responses_are_limited_by_their_plain_size() {
+        const MAX_BYTES: usize = 2 * LONG_RESPONSE_BYTES;
+        let permits = Arc::new(Semaphore::new(1));
+        let receive = async |body: Vec<u8>| {
+            let response = Response::builder().header("content-encoding", "gzip").body(Full::new(Bytes::from(body)));
+            WebhookResponse::receive(response.unwrap(), MAX_BYTES, &permits, &mut false).await
+        };
+        let compressed = |bytes: usize| {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(&vec![b' '; bytes]).unwrap();
+            encoder.finish().unwrap()
+        };
+
+        for (bytes, free_permits) in [(10, 1), (MAX_BYTES, 0)] {
+            let response = receive(compressed(bytes)).await.unwrap();
+            assert_eq!((response.body.len(), permits.available_permits()), (bytes, free_permits));
+        }
+        assert!(receive(compressed(MAX_BYTES + 1)).await.is_err_and(|error| error.is_own_limit()));
+        assert!(receive(b"not compressed".to_vec()).await.is_err_and(|error| !error.is_own_limit()));
     }
 }

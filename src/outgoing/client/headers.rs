@@ -1,11 +1,15 @@
 //! Completes and orders request headers like Go's HTTP client, the only one that most backends were tested with.
 
-use http::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, USER_AGENT};
+use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, USER_AGENT};
 use http::{HeaderMap, Method, Request};
 use http_body::Body;
 
 /// These headers come first. The others follow in alphabetical order.
 static LEADING: [HeaderName; 4] = [HOST, USER_AGENT, CONTENT_LENGTH, TRANSFER_ENCODING];
+
+/// A request extension that asks for a gzip response. The caller decompresses it.
+#[derive(Clone)]
+pub(crate) struct AcceptsGzip;
 
 /// Sets the framing headers and the default user agent, and sorts the headers.
 pub(crate) fn normalize(request: &mut Request<impl Body>) {
@@ -21,6 +25,11 @@ pub(crate) fn normalize(request: &mut Request<impl Body>) {
         None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
     };
     *request.headers_mut() = sorted(&headers);
+
+    // Go's transport appends this header after sorting the others.
+    if request.extensions().get::<AcceptsGzip>().is_some() {
+        request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+    }
 }
 
 /// Sets the user agent if it is missing. An empty user agent isn't sent at all.

@@ -16,7 +16,7 @@ class Edit:
 UPGRADES = "WebSocket|binary|exec|port forwarding|upgrade"
 
 KUBE_APISERVER_EDITS = [
-    Edit("", r"^backend: Accept-Encoding: gzip$"),
+    Edit("^(?!.* webhook)", r"^backend: Accept-Encoding: gzip$"),
     Edit("^(pod|service|node) upgrade", r"^backend: GET /a/b ", "backend: GET /a/b?z=1&a=%20 "),
     Edit("target /a//b", r"(X-Forwarded-Uri: .*/a/b)/a/b$", r"\1"),
     Edit("target /%FF|aggregated target .*%FF", "%FF", "%EF%BF%BD"),
