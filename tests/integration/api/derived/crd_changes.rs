@@ -7,6 +7,9 @@ use super::{Behavior, CRD, Webhook, apply, establish, lamps, resource_version, s
 use crate::support::single::serve;
 use crate::support::{Client, assert_has};
 
+const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+
 /// Sets a keyword in the schema of `spec.mode`, which has no others but its type afterward.
 fn redefine_mode(server: &Client, keyword: &str, value: &str) {
     let mut fields = spec_fields();
@@ -89,17 +92,11 @@ fn list_whose_pages_span_a_change_is_not_resumed() {
     assert_eq!(server.watch(&watch_after(&second)).next().unwrap()["object"]["code"], 410);
 }
 
-#[test]
-fn policy_parameters_get_new_defaults() {
-    const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
-    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-    let dir = tempfile::tempdir().unwrap();
-    let (_running, server) = serve(dir.path(), &[]);
-    establish(&server, Value::Null);
-    apply(&server, "v1", "signal", json!({"spec": {}})).ok();
+/// Creates the policy `signal`, which denies new Secrets while the lamp `signal` has a mode.
+fn deny_secrets_by_lamp(server: &Client, version: &str) {
     let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"]});
     let policy = json!({
-        "paramKind": {"apiVersion": "example.com/v1", "kind": "Lamp"},
+        "paramKind": {"apiVersion": format!("example.com/{version}"), "kind": "Lamp"},
         "matchConstraints": {"resourceRules": [rule]},
         "validations": [{"expression": "!has(params.spec.mode)", "message": "the lamp is on"}],
     });
@@ -107,9 +104,40 @@ fn policy_parameters_get_new_defaults() {
     let reference = json!({"name": "signal", "parameterNotFoundAction": "Deny"});
     let binding = json!({"policyName": "signal", "validationActions": ["Deny"], "paramRef": reference});
     server.create(&format!("{ADMISSION}/validatingadmissionpolicybindings"), "signal", json!({"spec": binding}));
+}
+
+#[test]
+fn policy_parameters_get_new_defaults() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    establish(&server, Value::Null);
+    apply(&server, "v1", "signal", json!({"spec": {}})).ok();
+    deny_secrets_by_lamp(&server, "v1");
     server.create(SECRETS, "before", json!({}));
 
     redefine_mode(&server, "default", "red");
 
     assert_has(&server.post(SECRETS, &json!({"metadata": {"name": "after"}})).refusal(), &["the lamp is on"]);
+}
+
+#[test]
+fn failure_policy_applies_to_a_parameter_that_cannot_be_converted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    let webhook = Webhook::start(Behavior::Faithful);
+    establish(&server, webhook.conversion(1));
+    apply(&server, "v1", "signal", json!({"spec": {"mode": "red"}})).ok();
+    webhook.switch_to(Behavior::Unavailable);
+    deny_secrets_by_lamp(&server, "v2");
+    let create = |name: &str| server.post(SECRETS, &json!({"metadata": {"name": name}}));
+    assert_has(&create("failed").refusal(), &["failed to configure binding", "conversion webhook"]);
+
+    let policy = format!("{ADMISSION}/validatingadmissionpolicies/signal");
+    server.patch(&policy, &json!({"spec": {"failurePolicy": "Ignore"}})).ok();
+    create("ignored").ok();
+
+    webhook.switch_to(Behavior::Faithful);
+    assert_has(&create("denied").refusal(), &["the lamp is on"]);
+    webhook.switch_to(Behavior::Unavailable);
+    assert_has(&create("cached").refusal(), &["the lamp is on"]);
 }
