@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kontiki_api::discovery::{GroupVersionKind, Resource};
 use kontiki_api::error::Result;
+use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::LabelSelector;
 use serde_json::Value;
@@ -99,9 +100,9 @@ impl Criteria {
         // if the rules don't match.
         let Some(form) = self.form(subject) else { return Ok(None) };
 
-        // Scale objects have no labels.
+        // A Scale doesn't inherit the labels of its workload.
         let is_scale = &*subject.form().kind.kind == "Scale";
-        let label_source = |object| if is_scale { &Value::Null } else { object };
+        let label_source = |object| if is_scale && !scale::is_scale(object) { &Value::Null } else { object };
         if !self.selects(subject.operation, [object, subject.old].map(|object| object.map(label_source))) {
             return Ok(None);
         }

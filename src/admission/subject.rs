@@ -121,10 +121,11 @@ impl<'a> Subject<'a> {
 
     /// Converts an object to the version of `form`. `object` is the object that admission plugins get: the whole object
     /// in the stored version, or the request body of a write-only subresource (evictions, bindings, connection
-    /// options).
+    /// options). For `scale`, mutating plugins get the client's Scale, and validating plugins get the whole object.
     pub fn convert_to<'o>(&self, object: &'o Value, form: &Form) -> Decided<Cow<'o, Value>> {
         let resource = &form.resource;
         if self.request.info.subresource == "scale"
+            && !scale::is_scale(object)
             && let Some(paths) = self.request.resource.scale_paths()
         {
             return Ok(Cow::Owned(scale::for_admission(&paths, object)));
@@ -148,6 +149,7 @@ impl<'a> Subject<'a> {
         let resource = self.request.resource;
         self.check_patched_type(&mut modified, form)?;
         *object = if self.request.info.subresource == "scale"
+            && !scale::is_scale(object)
             && let Some(paths) = resource.scale_paths()
         {
             let mut scaled = object.clone();

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
+use kontiki_api::codec::canonicalize;
 use kontiki_api::custom::{FieldSchema, Version};
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::ApiError;
@@ -22,6 +23,8 @@ use super::options::WriteOptions;
 use super::subresource::Strategy;
 use super::{Request, convert, input, restore, target};
 
+#[allow(deprecated)]
+pub use super::released::apply;
 #[doc(hidden)]
 pub use kontiki_store::internal::manage_own_status;
 
@@ -49,18 +52,42 @@ pub fn manage(
             managed::update(write, Some(&object.clone()), object);
         }
         (Strategy::Scale, Some(old)) => {
-            let replicas = &|version: &str| request.resource.replicas_path(version);
-            let scaled = ScaledVersions { object: old, api_version: &api_version, replicas };
-            let [mut before, mut after] =
-                [old, &*object].map(|object| strategy.show(&request.resource, object).into_owned());
-            scaled.lend(&mut before);
-            managed::update(write, Some(&before), &mut after);
-            scaled.take_back(&after, object);
+            let scale = manage_scale(request, options, old, strategy.show(&request.resource, object).into_owned())?;
+            take_back_from_scale(&request.resource, old, &scale, object);
         }
         _ => managed::update(write, old, object),
     }
     // As in kube-apiserver, an update succeeds even if a webhook fails to convert to a manager's version.
     converter.finish().map(drop)
+}
+
+/// Like [`manage`], for the Scale that a client has sent for the workload `old`. Returns the Scale for mutating admission.
+pub(super) fn manage_scale(request: &Request, options: &WriteOptions, old: &Value, mut scale: Value) -> Decided<Value> {
+    let resource = &request.resource;
+    if let Some(node) = request.registry.node("autoscaling/v1", "Scale") {
+        canonicalize(node, &mut scale);
+    }
+    target(resource, "scale").name_kind(&mut scale);
+    scale.take_at(MANAGED_FIELDS);
+
+    let mut before = Strategy::Scale.show(resource, old).into_owned();
+    lend_to_scale(resource, old, &mut before);
+    let api_version = resource.api_version();
+    let converter = Converter::new(request);
+    managed::update(describe_write(&converter, options, Strategy::Scale, &api_version), Some(&before), &mut scale);
+    converter.finish().map(|_| scale)
+}
+
+/// Validates a Scale. Returns the workload `old` with the Scale's replica count and its managers.
+pub(super) fn scaled_workload(request: &Request, old: &Value, scale: &Value) -> Decided<Value> {
+    let mut object = Strategy::Scale.take(request, scale.clone(), Some(old))?;
+    take_back_from_scale(&request.resource, old, scale, &mut object);
+    Ok(object)
+}
+
+fn take_back_from_scale(resource: &Resource, old: &Value, scale: &Value, object: &mut Value) {
+    let replicas = &|version: &str| resource.replicas_path(version);
+    ScaledVersions { object: old, api_version: &resource.api_version(), replicas }.take_back(scale, object);
 }
 
 /// Copies the managed fields of an object to its scale.
@@ -69,17 +96,21 @@ pub fn lend_to_scale(resource: &Resource, object: &Value, scale: &mut Value) {
     ScaledVersions { object, api_version: &resource.api_version(), replicas }.lend(scale);
 }
 
-/// Applies the configuration in the body (server-side apply). Returns the object in the working version, with defaults.
-pub fn apply(request: &mut Request, options: &WriteOptions, strategy: Strategy, old: Option<&Value>) -> Decided<Value> {
+/// Applies the configuration in the body (server-side apply). Returns the object in the working version, with defaults,
+/// or the Scale for that subresource.
+pub(super) fn apply_configuration(
+    request: &mut Request,
+    options: &WriteOptions,
+    strategy: Strategy,
+    old: Option<&Value>,
+) -> Decided<Value> {
     let resource = request.resource.clone();
     let subresource = request.info.subresource.clone();
     let api_version = resource.api_version();
     let target = target(&resource, &subresource);
     let mut live = old.map(|old| strategy.show(&resource, old));
-    let replicas = &|version: &str| resource.replicas_path(version);
-    let scaled = old.map(|object| ScaledVersions { object, api_version: &api_version, replicas });
-    if let (Strategy::Scale, Some(scaled), Some(live)) = (strategy, scaled, &mut live) {
-        scaled.lend(live.to_mut());
+    if let (Strategy::Scale, Some(old), Some(live)) = (strategy, old, &mut live) {
+        lend_to_scale(&resource, old, live.to_mut());
     }
 
     let converter = Converter::new(request);
@@ -104,11 +135,10 @@ pub fn apply(request: &mut Request, options: &WriteOptions, strategy: Strategy, 
         applied.take_at(&["metadata", "resourceVersion"]);
     }
 
-    match (strategy, scaled) {
-        (Strategy::Scale, Some(scaled)) => {
-            let mut object = strategy.take(request, applied.clone(), old)?;
-            scaled.take_back(&applied, &mut object);
-            Ok(object)
+    match (strategy, old) {
+        (Strategy::Scale, Some(_)) => {
+            target.name_kind(&mut applied);
+            Ok(applied)
         }
         _ => {
             if let Some(version) = resource.custom() {

@@ -38,7 +38,7 @@ pub async fn patch(request: &mut Request) -> Result<Answer> {
             let update = Update { options: &options, strategy, create, uid: "", excerpt };
             update::plan(request, view, update, |request, old| {
                 if is_apply {
-                    return fields::apply(request, &options, strategy, old);
+                    return fields::apply_configuration(request, &options, strategy, old);
                 }
                 let old = old.ok_or_else(|| request.not_found())?;
                 apply_patch(request, &options, kind, strategy, old)
@@ -48,7 +48,7 @@ pub async fn patch(request: &mut Request) -> Result<Answer> {
     .await
 }
 
-/// Applies a patch, which is in the version of the request. Returns the object in the working version.
+/// Applies a patch, which is in the version of the request. Returns the object in the working version, or the Scale.
 fn apply_patch(
     request: &mut Request,
     options: &WriteOptions,
@@ -79,6 +79,9 @@ fn apply_patch(
     let mut sent = patched.object;
     input::agree_on_namespace(request, &mut sent)?;
     input::agree_on_name(request, &sent)?;
+    if matches!(strategy, Strategy::Scale) {
+        return fields::manage_scale(request, options, old, sent);
+    }
     let mut object = strategy.take(request, sent, Some(old))?;
     fields::manage(request, options, strategy, Some(old), &mut object)?;
     Ok(object)

@@ -4,11 +4,13 @@
 //! version* of the object (see `convert`). *Texts* are the original bytes of raw JSON fields (see `input`).
 
 use std::borrow::Cow;
+use std::time::Instant;
 
 use kontiki_api::codec::excerpt::Excerpt;
 use kontiki_api::codec::{Texts, encode_for_store};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
+use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::kinds::{copy_field, drop_disabled, meta};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
@@ -48,6 +50,9 @@ pub async fn update(request: &mut Request) -> Result<Answer> {
             let create = request.info.subresource.is_empty() && request.resource.rules().facts().create_on_update;
             let uid = &sent.text_at(&["metadata", "uid"]).to_owned();
             plan(request, view, Update { options: &options, strategy, create, uid, excerpt }, |request, old| {
+                if let (Strategy::Scale, Some(old)) = (strategy, old) {
+                    return fields::manage_scale(request, &options, old, sent);
+                }
                 let mut object = strategy.take(request, sent, old)?;
                 if let Some(old) = excerpt.and(old) {
                     // A status update resets the spec later anyway. Do it now, or field management would take
@@ -86,6 +91,7 @@ pub(super) struct Update<'u> {
 }
 
 /// Plans an update. `build_object` builds the new object, in the working version, from the existing one if there is one.
+/// For `scale`, it may return the Scale instead, which is validated and applied to the workload after mutating admission.
 pub(super) fn plan(
     request: &mut Request,
     view: &View,
@@ -108,7 +114,9 @@ pub(super) fn plan(
         return create::decide(request, view, options, object);
     };
 
+    let started = Instant::now();
     let old = decode_existing(request, view, record, excerpt)?;
+    request.trail.took("decode-response-object", started.elapsed());
     let old_uid = old.text_at(&["metadata", "uid"]);
     if !uid.is_empty() && uid != old_uid {
         return Err(uid_conflict(request, uid, old_uid).into());
@@ -118,6 +126,9 @@ pub(super) fn plan(
     let mut object = build_object(request, Some(&old))?;
     let write = admission::Write { operation: Operation::Update, old: Some(&old) };
     let mutation_effects = admission::mutate(request, view, write, &mut object)?;
+    if matches!(strategy, Strategy::Scale) && scale::is_scale(&object) {
+        object = fields::scaled_workload(request, &old, &object)?;
+    }
     input::single_owners(&mut object, true, &mut request.warnings);
     check_version(request, &object, record, rules.facts().unconditional_update)?;
     let allocations = match strategy {

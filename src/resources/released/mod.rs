@@ -72,6 +72,15 @@ pub fn takes_long(request: &Request, answer: &Result<Answer>) -> bool {
     respond::is_long(request, answer, |record| record.value.len())
 }
 
+/// Applies the configuration in the body (server-side apply). Returns the object in the working version, with defaults.
+pub fn apply(request: &mut Request, options: &WriteOptions, strategy: Strategy, old: Option<&Value>) -> Decided<Value> {
+    let applied = super::fields::apply_configuration(request, options, strategy, old)?;
+    match (strategy, old) {
+        (Strategy::Scale, Some(old)) => super::fields::scaled_workload(request, old, &applied),
+        _ => Ok(applied),
+    }
+}
+
 /// Plans an update. `make` builds the new object from the existing one. `create` allows the object to be absent, and a
 /// nonempty `uid` is a precondition.
 pub fn decide(

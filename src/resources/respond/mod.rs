@@ -13,6 +13,7 @@ mod watch;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use bytes::Bytes;
 use http::header::{
@@ -51,7 +52,10 @@ const MIN_SHARED_BYTES: usize = 16 << 10;
 pub fn encode(request: &Request, answer: Result<Answer<Kept>>, connection: &Arc<Connection>) -> Response<Body> {
     let result = answer.and_then(|answer| {
         audit(request, &answer)?;
-        respond(request, answer, connection)
+        let started = Instant::now();
+        let response = respond(request, answer, connection);
+        request.trail.took("serialize-response-object", started.elapsed());
+        response
     });
     let mut response = match result {
         Ok(response) => response,

@@ -226,6 +226,10 @@ def updates() -> list[Scenario]:
     three = named(spec={"replicas": 3})
     five = {"/spec/replicas": 5}
     scale = update("scale", "PUT", DEPLOYMENT, "/scale", three, {**five, "/status/replicas": 9, **LABEL})
+    labeled_scale = {**three, "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": LABELED}
+    scale_fields = ["/metadata/labels", "/metadata/uid", "/metadata/resourceVersion", "/status/selector"]
+    negative = named(spec={"replicas": -1})
+    force = "/scale?fieldManager=m&force=true"
     image = {"/spec/containers/0/image": "mutated", **LABEL}
     signing_request = Fixture(
         "/apis/certificates.k8s.io/v1/certificatesigningrequests",
@@ -249,6 +253,13 @@ def updates() -> list[Scenario]:
         update("scale-to-zero", "PUT", DEPLOYMENT, "/scale", three, {"/spec/replicas": None}),
         update("scale-negative", "PUT", DEPLOYMENT, "/scale", three, {"/spec/replicas": -1}),
         update("scale-renamed", "PUT", DEPLOYMENT, "/scale", three, {"/metadata/name": "other"}),
+        update("scale-as-sent", "PUT", DEPLOYMENT, "/scale", labeled_scale, five, show=scale_fields),
+        update("scale-as-patched", "PATCH", DEPLOYMENT, "/scale", labeled_scale, five, show=scale_fields),
+        update("scale-as-applied", "PATCH", DEPLOYMENT, force, labeled_scale, five, show=scale_fields, headers=APPLY),
+        update("scale-repaired", "PUT", DEPLOYMENT, "/scale", negative, five),
+        update("scale-patch-repaired", "PATCH", DEPLOYMENT, "/scale", negative, five),
+        update("scale-stale", "PUT", DEPLOYMENT, "/scale", three, {"/metadata/resourceVersion": "1"}),
+        update("custom-scale-as-sent", "PUT", WIDGET, "/scale", labeled_scale, five, show=scale_fields),
         update("custom-scale", "PATCH", WIDGET, "/scale", three, {**five, **LABEL}),
         update("resize", "PATCH", POD, "/resize", {}, {"/spec/containers/0/resources/requests/cpu": "2", **image}),
         update(

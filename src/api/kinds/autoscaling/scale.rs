@@ -85,6 +85,12 @@ pub fn read(paths: &Paths<'_>, object: &Value) -> Result<Value> {
     Ok(to_scale(paths, object))
 }
 
+/// Whether an object is a Scale, rather than the workload that it belongs to.
+#[doc(hidden)]
+pub fn is_scale(object: &Value) -> bool {
+    object.text_at(&["kind"]) == "Scale" && object.text_at(&["apiVersion"]) == "autoscaling/v1"
+}
+
 /// Returns the scale of a stored object as admission sees it, without the [`UNSET_REPLICAS`] placeholder.
 pub fn for_admission(paths: &Paths<'_>, object: &Value) -> Value {
     let mut scale = to_scale(paths, object);
