@@ -127,7 +127,7 @@ fn invocations<'p, R: Rules>(
             invocations.push(Invocation { binding, form: form.clone(), params: None });
             continue;
         };
-        match admission.plugins().params.find(kind, reference, subject)? {
+        match Params::find(kind, reference, subject)? {
             Ok(found) => {
                 invocations.extend(found.into_iter().map(|param| Invocation {
                     binding,

@@ -4,12 +4,9 @@
 use std::sync::Arc;
 
 use kontiki_api::cache::{Cache, HeapSize, allocation_bytes, budgets};
-use kontiki_api::custom::Conversion;
 use kontiki_api::discovery::Resource;
-use kontiki_api::error::ApiError;
 use kontiki_limits::MemoryLimit;
-use kontiki_outgoing::callouts::CalloutError;
-use kontiki_outgoing::external::{Decided, Undecided};
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Kept, Key, Revision};
 use serde_json::Value;
 
@@ -65,9 +62,8 @@ impl Params {
         Params { cache: Cache::with_limit(budgets::POLICY_PARAMS, max_bytes) }
     }
 
-    /// Returns the parameters that a binding refers to, ordered by key, or the reason why the binding can't be used.
+    /// Returns the parameters that a binding refers to, ordered by key, or the error in the reference.
     pub fn find(
-        &self,
         resource: &Arc<Resource>,
         reference: &ParamRef,
         subject: &Subject<'_>,
@@ -103,30 +99,16 @@ impl Params {
         if found.is_empty() && reference.required {
             return Ok(Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()));
         }
-
-        // As in kube-apiserver, a failing conversion webhook is an error in the binding, to which `failurePolicy` applies.
-        if resource.definition().is_some_and(|definition| matches!(definition.conversion, Conversion::Webhook(_))) {
-            for param in &found {
-                if let Err(error) = self.convert(param, subject)? {
-                    return Ok(Err(error.message));
-                }
-            }
-        }
         Ok(Ok(found))
     }
 
     /// Returns a parameter as expressions see it.
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
-        Ok(self.convert(param, subject)??)
-    }
-
-    /// Decodes and converts a parameter. The inner error is the conversion webhook's fault.
-    fn convert(&self, param: &Param, subject: &Subject<'_>) -> Decided<Result<Arc<Value>, ApiError>> {
         let Param { record, resource } = param;
         let crd_version_number = resource.custom().map(|version| version.number);
         let key = VersionedKey { key: record.key().clone(), api_version: resource.api_version(), crd_version_number };
         if let Some((_, object)) = self.cache.get(&key).filter(|(revision, _)| *revision == record.modified()) {
-            return Ok(Ok(object));
+            return Ok(object);
         }
 
         let record = &record.open();
@@ -134,14 +116,9 @@ impl Params {
         if let Some(definition) = resource.definition() {
             definition.refresh(&mut stored);
         }
-        let object = match subject.request.converter().to_version(resource, stored) {
-            Err(Undecided::Refused(error)) if !CalloutError::reports_own_limit(&error.message) => {
-                return Ok(Err(error));
-            }
-            converted => Arc::new(converted?),
-        };
+        let object = Arc::new(subject.request.converter().to_version(resource, stored)?);
         self.cache.put(key, (record.modified, object.clone()));
-        Ok(Ok(object))
+        Ok(object)
     }
 }
 

@@ -121,7 +121,7 @@ fn policy_parameters_get_new_defaults() {
 }
 
 #[test]
-fn failure_policy_applies_to_a_parameter_that_cannot_be_converted() {
+fn parameter_that_cannot_be_converted_never_admits() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, server) = serve(dir.path(), &[]);
     let webhook = Webhook::start(Behavior::Faithful);
@@ -130,11 +130,11 @@ fn failure_policy_applies_to_a_parameter_that_cannot_be_converted() {
     webhook.switch_to(Behavior::Unavailable);
     deny_secrets_by_lamp(&server, "v2");
     let create = |name: &str| server.post(SECRETS, &json!({"metadata": {"name": name}}));
-    assert_has(&create("failed").refusal(), &["failed to configure binding", "conversion webhook"]);
+    assert_has(&create("failed").refusal(), &["conversion webhook"]);
 
     let policy = format!("{ADMISSION}/validatingadmissionpolicies/signal");
     server.patch(&policy, &json!({"spec": {"failurePolicy": "Ignore"}})).ok();
-    create("ignored").ok();
+    assert_has(&create("not-ignored").refusal(), &["conversion webhook"]);
 
     webhook.switch_to(Behavior::Faithful);
     assert_has(&create("denied").refusal(), &["the lamp is on"]);
