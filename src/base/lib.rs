@@ -15,6 +15,8 @@ pub mod records;
 pub mod reload;
 pub mod request;
 #[doc(hidden)]
+pub mod setup;
+#[doc(hidden)]
 pub mod stderr;
 #[doc(hidden)]
 pub mod tasks;

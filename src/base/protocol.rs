@@ -6,6 +6,16 @@ use http::HeaderName;
 
 /// The endpoint of `kontiki status`.
 pub const STATUS: &str = "/kontiki/status";
+/// Lists the members. DELETE on `MEMBERS/NAME` removes one.
+pub const MEMBERS: &str = "/kontiki/members";
+/// GET lists the join tokens, and POST creates one for a replica.
+pub const TOKENS: &str = "/kontiki/tokens";
+/// POST creates a token for a witness. An older release would ignore a parameter, and return a token for its keys.
+pub const WITNESS_TOKENS: &str = "/kontiki/tokens/witness";
+/// Returns the CA certificates, which a join token is pinned to. Public.
+pub const AUTHORITY: &str = "/kontiki/authority";
+/// GET returns the cluster's offer, and POST adds a member. The join token is the only credential.
+pub const JOIN: &str = "/kontiki/join";
 /// The root path of the change history.
 pub const HISTORY: &str = "/kontiki/history";
 /// The root path of the change history including Secret values. It is separate so that RBAC can grant it separately.

@@ -12,27 +12,16 @@ use serde_json::{Value, json};
 
 use kontiki_console::block_on;
 use kontiki_console::connection::{Cluster, Request, status_code};
+use kontiki_server::join_tokens::bootstrap::{self, BINDINGS};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLE_BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const TOKEN_REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
-const GROUP: &str = "system:bootstrappers:kontiki:nodes";
 const TOKEN_REJECTED: &str = "rejects the token: start all replicas with --enable-bootstrap-token-auth";
 /// A bootstrap token has the form `ID.SECRET`.
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
-/// The ClusterRoleBindings for nodes, as name, role and group. The controller manager approves a certificate signing request if
-/// its sender has one of the last two roles.
-const BINDINGS: [(&str, &str, &str); 3] = [
-    ("kontiki:node-bootstrapper", "system:node-bootstrapper", GROUP),
-    ("kontiki:approve-new-nodes", "system:certificates.k8s.io:certificatesigningrequests:nodeclient", GROUP),
-    (
-        "kontiki:approve-renewals",
-        "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
-        "system:nodes",
-    ),
-];
 
 fn send(cluster: &Cluster, request: &Request) -> anyhow::Result<Value> {
     block_on(cluster.json(request))
@@ -56,11 +45,7 @@ pub(super) fn create(
     let name = format!("bootstrap-token-{id}");
     let token = format!("{id}.{secret}");
     let expires = Time::from_unix(Time::now().seconds.saturating_add_unsigned(lifetime.as_secs()));
-    let data = json!({
-        "token-id": id, "token-secret": secret, "expiration": expires.to_string(),
-        "usage-bootstrap-authentication": "true", "auth-extra-groups": GROUP,
-    });
-    let object = json!({"metadata": {"name": name}, "type": "bootstrap.kubernetes.io/token", "stringData": data});
+    let object = bootstrap::secret(&token, &expires);
     let check = format!("kubectl get secret -n kube-system {name}");
     send(admin, &Request::write(Method::POST, SECRETS, &check).body(object.to_string()))?;
 
@@ -81,8 +66,7 @@ fn authorize(admin: &Cluster, worker: &Kubeconfig) -> anyhow::Result<()> {
     ensure!(review["status"]["authenticated"] == true, "the cluster {TOKEN_REJECTED}");
 
     for (name, role, group) in BINDINGS {
-        let subject = json!({"kind": "Group", "name": group});
-        let binding = json!({"metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [subject]});
+        let binding = bootstrap::binding(name, role, group);
         let create = Request::write(Method::POST, ROLE_BINDINGS, format!("kubectl get clusterrolebinding {name}"));
         let stored = match send(admin, &create.body(binding.to_string())) {
             Err(error) if has_code(&error, StatusCode::CONFLICT) => {

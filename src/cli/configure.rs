@@ -376,6 +376,10 @@ fn join(flags: &ServeFlags) -> Result<Option<Join>, ConfigError> {
         ));
     }
     let token_flag = if flags.token_file.is_some() { "--token-file" } else { "--token" };
+    if token.role() == kontiki_pki::join_token::TokenRole::Worker {
+        let fix = "use it with `kontiki join`, or use a token from `kontiki token create`";
+        return Err(error(token_flag, "this token is valid only for a worker", fix));
+    }
     match (flags.witness, token.is_for_witness()) {
         (true, false) => {
             let problem = "this token gives access to the cluster's keys, which a witness must not have";
@@ -518,6 +522,18 @@ mod tests {
         }
         let config = config(&format!("--data-dir d {three} --name n2")).unwrap();
         assert_eq!(config.cluster.peer_address.as_deref(), Some("127.0.0.1:7002"));
+    }
+
+    #[test]
+    fn machines_join_through_the_peer_network_unless_the_api_is_elsewhere() {
+        for (line, expected) in [
+            ("--peer-address 192.0.2.1:7001", "https://192.0.2.1:6443"),
+            ("--peer-address [2001:db8::1]:7001 --secure-port 443", "https://[2001:db8::1]:443"),
+            ("--peer-address n1.example:7001", "https://n1.example:6443"),
+            ("--peer-address 192.0.2.1:7001 --bind-address 198.51.100.1", "https://198.51.100.1:6443"),
+        ] {
+            assert_eq!(config(&format!("--data-dir d {line}")).unwrap().join_url(), expected);
+        }
     }
 
     #[test]

@@ -1,20 +1,24 @@
 //! `kontiki member`, `kontiki leader` and `kontiki token`: membership, leadership and join tokens.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use kontiki_api::object::Fields;
+use kontiki_install::cluster::tokens_path;
+use kontiki_pki::join_token::TokenRole;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use kontiki_console::connection::{ConnectionFlags, Request, status_code};
 use kontiki_console::output::OutputFlag;
 use kontiki_console::{duration, table};
-use kontiki_server::members::{LEADER, MEMBERS, TOKENS, WITNESS_TOKENS};
+use kontiki_server::members::{LEADER, MEMBERS, TOKENS};
 
 const TOKEN_ID_DIGITS: usize = 8;
+const PACKAGE_CONFIG: &str = "/etc/kontiki/kontiki.yaml";
 
 // The commands that show the outcome of a write.
 const LIST_MEMBERS: &str = "kontiki member list";
@@ -78,9 +82,9 @@ pub struct TokenCommand {
 
 #[derive(Subcommand)]
 enum Token {
-    /// Create a join token. Without --witness, it gives access to the cluster's keys: keep it secret
+    /// Create a join token. Without --witness or --worker, it gives access to the cluster's keys: keep it secret
     #[command(
-        after_help = "Examples:\n  kontiki token create\n  TOKEN=$(kontiki token create --quiet --ttl 10m)\n  kontiki token create --witness"
+        after_help = "Examples:\n  kontiki token create\n  TOKEN=$(kontiki token create --quiet --ttl 10m)\n  kontiki token create --witness\n  kontiki token create --worker"
     )]
     Create(Create),
     /// List the IDs of valid join tokens
@@ -105,6 +109,9 @@ struct Create {
     /// Create a token that lets one witness join and gives no access to the cluster's keys
     #[arg(long)]
     witness: bool,
+    /// Create a token that lets workers join with `kontiki join` and gives no access to the cluster's keys
+    #[arg(long, conflicts_with = "witness")]
+    worker: bool,
     /// Print only the token
     #[arg(short, long, conflicts_with = "output")]
     quiet: bool,
@@ -178,30 +185,48 @@ pub fn run_token(command: TokenCommand) -> anyhow::Result<()> {
     }
 }
 
-fn create_token(Create { ttl, witness, quiet, common }: Create) -> anyhow::Result<()> {
-    let path = if witness { WITNESS_TOKENS } else { TOKENS };
-    let kind = if witness { "witness" } else { "replica" };
-    let flag = if witness { " --witness" } else { "" };
-    let request = Request::write(Method::POST, format!("{path}?ttl={}s", ttl.as_secs()), LIST_TOKENS);
+fn create_token(Create { ttl, witness, worker, quiet, common }: Create) -> anyhow::Result<()> {
+    let role = match (witness, worker) {
+        (true, _) => TokenRole::Witness,
+        (_, true) => TokenRole::Worker,
+        _ => TokenRole::Replica,
+    };
+    let request = Request::write(Method::POST, tokens_path(role, ttl), LIST_TOKENS);
     let created = common.run(&request, |answer| {
         let token = answer.text_at(&["token"]);
-        let server = answer.text_at(&["server"]);
-        if quiet {
-            return format!("{token}\n");
-        }
-        format!(
-            "{token}\n\nValid until {}. On the machine of the new {kind}, run:\n\n  \
-             kontiki serve{flag} --name NAME --data-dir DIR --peer-address HOST:PORT \\\n    \
-             --join {server} --token {token}\n",
-            answer.text_at(&["expires"])
-        )
+        if quiet { format!("{token}\n") } else { format!("{token}\n\n{}", join_instructions(role, answer)) }
     });
     created.map_err(|error| match status_code(&error) {
-        Some(StatusCode::METHOD_NOT_ALLOWED) if witness => {
-            anyhow::anyhow!("the server runs a Kontiki version without witness support: upgrade all replicas first")
+        Some(StatusCode::METHOD_NOT_ALLOWED) if role != TokenRole::Replica => {
+            let role = role.name();
+            anyhow::anyhow!("the server runs a Kontiki version without {role} support: upgrade all replicas first")
         }
         _ => error,
     })
+}
+
+/// How to use a new token, which depends on how the cluster was installed.
+fn join_instructions(role: TokenRole, answer: &Value) -> String {
+    let token = answer.text_at(&["token"]);
+    let server = answer.text_at(&["server"]);
+    let expires = answer.text_at(&["expires"]);
+    let introduction = format!("Valid until {expires}. On the machine of the new {}, run:\n\n", role.name());
+    if answer["hasSettings"] == true {
+        return format!("{introduction}  kontiki join --server {server} --token {token}\n");
+    }
+
+    let flag = if role == TokenRole::Witness { " --witness" } else { "" };
+    let serve = format!(
+        "{introduction}  kontiki serve{flag} --name NAME --data-dir DIR --peer-address HOST:PORT \\\n    \
+         --join {server} --token {token}\n"
+    );
+    if !Path::new(PACKAGE_CONFIG).exists() {
+        return serve;
+    }
+    format!(
+        "{serve}\nWith the Debian package, set these flags in {PACKAGE_CONFIG} instead, and run \
+         `systemctl enable --now kontiki`.\n"
+    )
 }
 
 /// The suffix that marks a witness or a witness token in a table. Empty for other rows.
@@ -211,7 +236,8 @@ pub fn witness_mark(row: &Value) -> &'static str {
 
 fn token_table(answer: &Value) -> String {
     let row = |token: &Value| {
-        [token.text_at(&["id"]).to_owned() + witness_mark(token), token.text_at(&["expires"]).to_owned()]
+        let mark = if token["worker"] == true { " (worker)" } else { witness_mark(token) };
+        [token.text_at(&["id"]).to_owned() + mark, token.text_at(&["expires"]).to_owned()]
     };
     table(["ID", "EXPIRES"], answer.list_at(&["tokens"]).iter().map(row))
 }

@@ -5,9 +5,11 @@
 //! | `egress` | opens sockets, directly or through the configured egress proxies |
 //! | `client` | the HTTP client on top of `egress` |
 //! | `cluster` | requests from commands to a cluster |
+//! | `joining` | requests with a join token |
 //! | `services`, `pools` | find a service's ready endpoints, and pick one for each request |
 //! | `urls`, `resend` | parse URLs and repeat lost requests as Go's HTTP client does |
 //! | `callouts`, `review_queue`, `session` | call webhooks, limit concurrent calls, and reload credentials |
+//! | `observed` | remembers failing webhooks and certificate dates, for the cluster status |
 //! | `grpc` | calls plugins on this machine |
 //! | `external` | reruns a decision until it has all the webhook responses that it needs |
 //! | `conversion` | converts objects between API versions |
@@ -20,6 +22,10 @@ pub mod conversion;
 pub mod egress;
 pub mod external;
 pub mod grpc;
+#[doc(hidden)]
+pub mod joining;
+#[doc(hidden)]
+pub mod observed;
 mod pools;
 #[doc(hidden)]
 pub mod released;

@@ -3,7 +3,8 @@
 //!
 //! The format is `ID.SECRET.CA_HASH`. From feature level 7 on, the stored record names the CA too, so rotating the CA invalidates the token.
 //!
-//! A witness's token ends in `.witness`. The stored hash has this suffix too, so removing it doesn't yield a replica's token.
+//! A witness's token ends in `.witness`, and a worker's in `.worker`. The stored hash has this suffix too, so removing it
+//! doesn't yield a replica's token.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,7 +21,42 @@ use super::{pem, text};
 
 /// The internal table that stores the tokens.
 const TABLE: &str = "_tokens";
-const WITNESS_MARK: &str = ".witness";
+/// A bootstrap token has the form `ID.SECRET`.
+const BOOTSTRAP_ID_LENGTH: usize = 6;
+const BOOTSTRAP_SECRET_LENGTH: usize = 16;
+
+/// What a token lets a machine become. Only a replica receives the cluster's keys.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenRole {
+    Replica,
+    Witness,
+    Worker,
+}
+
+impl TokenRole {
+    pub fn name(self) -> &'static str {
+        match self {
+            TokenRole::Replica => "replica",
+            TokenRole::Witness => "witness",
+            TokenRole::Worker => "worker",
+        }
+    }
+
+    fn suffix(self) -> &'static str {
+        match self {
+            TokenRole::Replica => "",
+            TokenRole::Witness => ".witness",
+            TokenRole::Worker => ".worker",
+        }
+    }
+
+    /// The role of a token's text, or of its stored hash.
+    fn of(text: &[u8]) -> TokenRole {
+        let mut restricted = [TokenRole::Witness, TokenRole::Worker].into_iter();
+        restricted.find(|role| text.ends_with(role.suffix().as_bytes())).unwrap_or(TokenRole::Replica)
+    }
+}
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
@@ -29,7 +65,7 @@ pub struct Token {
     secret: String,
     /// The hash of the CA's public key.
     authority: String,
-    is_for_witness: bool,
+    role: TokenRole,
 }
 
 impl fmt::Debug for Token {
@@ -40,7 +76,7 @@ impl fmt::Debug for Token {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}{}", self.id, self.secret, self.authority, self.mark())
+        write!(f, "{}.{}.{}{}", self.id, self.secret, self.authority, self.role.suffix())
     }
 }
 
@@ -48,8 +84,9 @@ impl FromStr for Token {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Token, String> {
-        let unmarked = text.trim().strip_suffix(WITNESS_MARK);
-        let mut parts = unmarked.unwrap_or(text.trim()).split('.').map(str::to_owned);
+        let text = text.trim();
+        let role = TokenRole::of(text.as_bytes());
+        let mut parts = text.strip_suffix(role.suffix()).unwrap_or(text).split('.').map(str::to_owned);
         let hex = |part: &String, digits: usize| {
             part.len() == digits && part.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'a'..=b'f'))
         };
@@ -57,7 +94,7 @@ impl FromStr for Token {
             (Some(id), Some(secret), Some(authority), None)
                 if hex(&id, 8) && hex(&secret, 32) && hex(&authority, 64) =>
             {
-                Ok(Token { id, secret, authority, is_for_witness: unmarked.is_some() })
+                Ok(Token { id, secret, authority, role })
             }
             _ => Err("not a join token; create one with `kontiki token create`".into()),
         }
@@ -72,25 +109,40 @@ impl Token {
             id: hex(&id),
             secret: hex(&secret),
             authority: key_hash(&signer(authority)?)?,
-            is_for_witness: false,
+            role: TokenRole::Replica,
         })
     }
 
     /// Makes this a token that admits only a witness, and yields no keys.
     pub fn for_witness(self) -> Token {
-        Token { is_for_witness: true, ..self }
+        self.with_role(TokenRole::Witness)
     }
 
     pub fn is_for_witness(&self) -> bool {
-        self.is_for_witness
+        self.role == TokenRole::Witness
     }
 
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    fn mark(&self) -> &'static str {
-        if self.is_for_witness { WITNESS_MARK } else { "" }
+    #[doc(hidden)]
+    pub fn with_role(self, role: TokenRole) -> Token {
+        Token { role, ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn role(&self) -> TokenRole {
+        self.role
+    }
+
+    /// The Kubernetes bootstrap token that the cluster stores along with a worker's token. The kubelet requests its
+    /// certificate with it. It doesn't reveal the join token.
+    #[doc(hidden)]
+    pub fn bootstrap_token(&self) -> String {
+        let digest = Sha256::digest(format!("kontiki bootstrap token {}", self.secret));
+        let digits = digest.iter().filter_map(|byte| char::from_digit(u32::from(*byte) % 36, 36));
+        format!("{}.{}", bootstrap_id(&self.id), String::from_iter(digits.take(BOOTSTRAP_SECRET_LENGTH)))
     }
 
     /// Returns the CA of the token if it is among these PEM certificates. Other certificates must not be trusted,
@@ -139,7 +191,7 @@ impl Token {
 
     /// The secret is random and long, so a plain hash is safe.
     fn hash(&self) -> String {
-        hex(&Sha256::digest(format!("kontiki token {}", self.secret))) + self.mark()
+        hex(&Sha256::digest(format!("kontiki token {}", self.secret))) + self.role.suffix()
     }
 
     fn bound_hash(&self) -> String {
@@ -154,7 +206,19 @@ pub fn key(id: &str) -> Key {
 
 /// Whether the stored token with this id is that of a witness.
 pub fn is_for_witness(view: &View, id: &str) -> bool {
-    view.get(key(id).as_str()).is_some_and(|record| record.value.ends_with(WITNESS_MARK.as_bytes()))
+    stored_role(view, id) == Some(TokenRole::Witness)
+}
+
+/// The role of the stored token with this ID.
+#[doc(hidden)]
+pub fn stored_role(view: &View, id: &str) -> Option<TokenRole> {
+    view.get(key(id).as_str()).map(|record| TokenRole::of(&record.value))
+}
+
+/// The ID of the bootstrap token that belongs to the worker token with this ID.
+#[doc(hidden)]
+pub fn bootstrap_id(id: &str) -> &str {
+    id.get(..BOOTSTRAP_ID_LENGTH).unwrap_or(id)
 }
 
 /// The store keys of the tokens that are not bound to this CA.
@@ -199,9 +263,12 @@ mod tests {
         let other = authority("b");
         let token = Token::new(&own).unwrap();
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
-        let marked = token.clone().for_witness();
-        assert_eq!(marked.to_string().parse(), Ok(marked.clone()));
-        assert_ne!(marked.hash(), token.hash());
+        for role in [TokenRole::Witness, TokenRole::Worker] {
+            let restricted = token.clone().with_role(role);
+            assert_eq!(restricted.to_string().parse(), Ok(restricted.clone()));
+            assert_ne!(restricted.hash(), token.hash());
+            assert!(format!("{restricted}.worker").parse::<Token>().is_err());
+        }
         assert_eq!(token.authority(other.as_bytes()), Ok(None));
         // Only the CA with the matching hash is returned, wherever it is in the bundle.
         let trusted = token.authority(format!("{other}{own}").as_bytes());

@@ -99,6 +99,7 @@ pub(crate) fn assemble(
         openapi: OpenApi::with_caches(config.settings.gates, memory.openapi()),
         making_openapi: Default::default(),
         address: config.advertise.to_string(),
+        join_url: config.join_url(),
         shared_pki: pki.cluster.dir.clone(),
         joining: Default::default(),
         allowed_faults: config.allowed_faults.clone(),

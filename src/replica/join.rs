@@ -13,12 +13,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use http::{Method, StatusCode};
-use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME, Failed};
-use kontiki_pki::tls::trusting;
+use kontiki_outgoing::cluster::Failed;
+use kontiki_outgoing::joining::{self, Untrusted};
 use kontiki_pki::witness as credentials;
 use kontiki_raft::{Invitation, ManageError, Operation, Replica, Resident};
 use kontiki_store::encryption;
-use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -27,7 +26,7 @@ use super::records::{self, MemberRecord, Notes, Past, hex};
 use super::{pki, target};
 use kontiki_server::Server;
 use kontiki_server::config::{Config, ConfigError, Join};
-use kontiki_server::members::{AUTHORITY, JOIN, Offer, Request, Welcome};
+use kontiki_server::members::{JOIN, Offer, Request, Welcome};
 use kontiki_server::replacement::Replacement;
 use kontiki_server::settings::Values;
 use kontiki_server::witness::{Promotion, WitnessRequest, WitnessWelcome};
@@ -400,7 +399,8 @@ async fn ask<T: DeserializeOwned>(
     let mut reminder = Reminder::default();
     loop {
         // Connecting to an unassigned address can take minutes.
-        let result = timeout_at(end, ask_once(join, method.clone(), body.clone())).await;
+        let result =
+            timeout_at(end, joining::request(&join.url, &join.token, method.clone(), JOIN, body.clone())).await;
         match result.unwrap_or_else(|_| Err(anyhow::anyhow!("timed out"))) {
             Ok(answer) => return Ok(answer),
             Err(error) => {
@@ -421,36 +421,6 @@ async fn ask<T: DeserializeOwned>(
         }
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Untrusted(String);
-
-async fn ask_once<T: DeserializeOwned>(join: &Join, method: Method, body: Vec<u8>) -> anyhow::Result<T> {
-    // The cluster's CA signs this name for API servers, and for nodes, which `exchange` refuses.
-    let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
-    // Any server may answer this request. The hash in the token verifies the CA.
-    let unverified = trusting(None)?.with_no_client_auth();
-    let response =
-        cluster::exchange(&join.url, unverified, name.clone(), Method::GET, AUTHORITY, None, Vec::new()).await?;
-    let ca_bundle = cluster::body(response).await?;
-    let Some(authority) = join.token.authority(&ca_bundle).map_err(Untrusted)? else {
-        let text = "the server belongs to another cluster than the token: its CA has another key";
-        return Err(Untrusted(text.into()).into());
-    };
-    let pinned = trusting(Some(vec![authority]))?.with_no_client_auth();
-    let result = cluster::exchange(&join.url, pinned, name, method, JOIN, Some(&join.token.to_string()), body).await;
-    let response = match result {
-        Err(error) if cluster::tls_error(&error).is_some() => {
-            let text = "the server's certificate is not signed by the cluster's CA: join through a replica without \
-                        --tls-cert-file";
-            return Err(Untrusted(format!("{text} ({})", error.root_cause())).into());
-        }
-        result => result?,
-    };
-    let body = cluster::body(response).await?;
-    serde_json::from_slice(&body).context("invalid response; is this a Kontiki server?")
 }
 
 #[cfg(test)]

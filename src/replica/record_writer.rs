@@ -76,6 +76,9 @@ impl RecordWriter {
                 return error;
             }
             self.publish().await;
+            if let Err(error) = kontiki_server::setup::maintain(&self.server).await {
+                tracing::warn!(%error, "failed to update the members and names in the cluster settings");
+            }
             self.write_files().await;
         }
     }

@@ -16,6 +16,7 @@ pub mod handle;
 pub mod health;
 pub mod history;
 pub mod isolation;
+pub mod join_tokens;
 pub mod keys;
 mod large_headers;
 pub mod listen;
@@ -29,6 +30,7 @@ pub mod release;
 pub mod replacement;
 pub mod request_body;
 pub mod settings;
+pub mod setup;
 pub mod sni;
 pub mod socket;
 pub mod status;
@@ -68,6 +70,8 @@ pub struct Server {
     pub making_openapi: tokio::sync::Mutex<()>,
     /// The advertised address of this replica, `host:port`.
     pub address: String,
+    /// The URL through which other machines join.
+    pub join_url: String,
     /// The directory with the certificates and keys that all replicas share.
     pub shared_pki: PathBuf,
     /// Serializes the addition of replicas.

@@ -1,5 +1,5 @@
 //! Endpoints for membership, leadership and join tokens. They need the permissions of `auth::administration`, except
-//! for two endpoints for replicas that join, which authenticate with a join token.
+//! for the endpoints for machines that join, which authenticate with a join token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,16 +11,15 @@ use http::{HeaderName, HeaderValue, Method, Response};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
-use kontiki_api::time::parse_duration;
-use kontiki_auth::revocations::Credential;
+use kontiki_base::protocol;
 use kontiki_base::request::Query;
+use kontiki_base::setup::{JOIN_CLAIM_PATH, JOIN_INFO_PATH, NODE_SETTINGS_PATH, SETTINGS_PATH};
 use kontiki_limits::MemoryLimit;
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
 use kontiki_pki::inventory::Kind;
-use kontiki_pki::join_token::{self, Token};
+use kontiki_pki::join_token::{Token, TokenRole};
 use kontiki_raft::{BarrierError, Invitation, ManageError, MemberInfo, Operation, Refusal};
-use kontiki_storage::{Outcome, View, level};
-use kontiki_store::internal;
+use kontiki_storage::{View, level};
 use kontiki_store::quota::{self, Pressure, Usage};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -31,7 +30,7 @@ use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
 use super::settings::{Published, Values};
-use super::{keys, witness};
+use super::{join_tokens, keys, replacement, setup, witness};
 use crate::Server;
 use crate::config::{is_address, is_name, is_wildcard};
 use kontiki_resources::release;
@@ -41,23 +40,22 @@ use kontiki_resources::respond::Body;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub const MEMBERS: &str = "/kontiki/members";
+pub const MEMBERS: &str = protocol::MEMBERS;
 pub const LEADER: &str = "/kontiki/leader";
-pub const TOKENS: &str = "/kontiki/tokens";
-/// POST creates a token for a witness. An older release would ignore a parameter, and return a token for its keys.
-pub const WITNESS_TOKENS: &str = "/kontiki/tokens/witness";
+pub const TOKENS: &str = protocol::TOKENS;
+/// POST creates a token for a witness.
+pub const WITNESS_TOKENS: &str = protocol::WITNESS_TOKENS;
 
 /// Returns the CA certificates, which a join token is pinned to. Public.
-pub const AUTHORITY: &str = "/kontiki/authority";
+pub const AUTHORITY: &str = protocol::AUTHORITY;
 /// The response of [`AUTHORITY`] has the replica's peer address in this header.
 pub const PEER_ADDRESS_HEADER: HeaderName = HeaderName::from_static("kontiki-peer-address");
 /// GET returns an [`Offer`], and POST adds a replica to the cluster. The join token is the only credential. With the
 /// token of a witness, [`witness`] answers.
-pub const JOIN: &str = "/kontiki/join";
+pub const JOIN: &str = protocol::JOIN;
 
 /// Timeout for an operation, which may have to wait for the election of a leader.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
-const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// What a replica learns before it asks to be added.
@@ -99,16 +97,8 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
     if let Some(rest) = path.strip_prefix(FAULTS) {
         return faults::answer(server, head, rest, query).await;
     }
-    if path == WITNESS_TOKENS {
-        require_method(head, &Method::POST)?;
-        // No replica of an older release ever sees the token of a witness.
-        check_level(server, level::WITNESSES, "a witness needs").await?;
-        return create_token(server, head, query, Token::for_witness).await.map(Some);
-    }
-    if let Some(id) = path.strip_prefix(TOKENS).and_then(|rest| rest.strip_prefix('/')) {
-        require_method(head, &Method::DELETE)?;
-        delete_token(server, id).await?;
-        return tokens(server).await.map(Some);
+    if path.strip_prefix(TOKENS).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+        return join_tokens::answer(server, head, path, query).await.map(Some);
     }
     let name = path.strip_prefix(MEMBERS).and_then(|rest| rest.strip_prefix('/'));
     let done = match (path, name) {
@@ -116,11 +106,7 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
             require_method(head, &Method::GET)?;
             return list(server).await.map(Some);
         }
-        (TOKENS, _) if head.method == Method::GET => return tokens(server).await.map(Some),
-        (TOKENS, _) => {
-            require_method(head, &Method::POST)?;
-            return create_token(server, head, query, |token| token).await.map(Some);
-        }
+        (SETTINGS_PATH | NODE_SETTINGS_PATH, _) => return setup::answer(server, head, path, query).await.map(Some),
         (LEADER, _) => {
             require_method(head, &Method::POST)?;
             let name = query.get("name").filter(|name| !name.is_empty()).map(str::to_owned);
@@ -184,68 +170,18 @@ pub(super) async fn manage(server: &Server, operation: Operation) -> Result<()> 
     })
 }
 
-/// Creates a join token. `restrict` may limit it to witnesses.
-async fn create_token(
-    server: &Server,
-    head: &Parts,
-    query: &Query,
-    restrict: fn(Token) -> Token,
-) -> Result<Response<Body>> {
-    let lifetime = match query.text("ttl") {
-        "" => TOKEN_LIFETIME,
-        text => parse_duration(text)
-            .ok()
-            .and_then(|nanos| u64::try_from(nanos).ok())
-            .map(Duration::from_nanos)
-            .filter(|lifetime| lifetime.as_secs() > 0)
-            .ok_or_else(|| ApiError::bad_request(format!("ttl: {text:?} is not a duration like 90s, 5m or 24h")))?,
-    };
-    let token = restrict(Token::new(&authority(server)?).map_err(ApiError::internal)?);
-    let store_token =
-        |view: &View| Ok(if view.level() >= level::KEYS { token.keep_bound(lifetime) } else { token.keep(lifetime) });
-    let caller = head.extensions.get::<Arc<Credential>>().map(Arc::as_ref);
-    let (_, expires) = keys::transact(server, caller, store_token).await?;
-    Ok(pretty(&json!({
-        "token": token.to_string(),
-        "expires": expires.to_string(),
-        "server": format!("https://{}", server.address),
-    })))
-}
-
 /// The CA that signs, followed by the others that a rotation trusts.
-fn authority(server: &Server) -> Result<String> {
+pub(super) fn authority(server: &Server) -> Result<String> {
     let own = kontiki_pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
     Ok(server.keys.in_use.load().keyring.bundle(Kind::Ca, &own))
 }
 
-/// Lists the ids of the valid join tokens. Their secrets are not stored.
-async fn tokens(server: &Server) -> Result<Response<Body>> {
-    let view = kontiki_store::fresh_view(&server.context.replica, Instant::now() + OPERATION_TIMEOUT).await?;
-    let tokens = join_token::list(&view).into_iter();
-    let tokens = tokens.map(|(id, expires)| {
-        json!({ "id": id, "expires": expires.to_string(), "witness": join_token::is_for_witness(&view, &id) })
-    });
-    Ok(pretty(&json!({ "tokens": tokens.collect::<Vec<Value>>() })))
-}
-
-pub(super) async fn delete_token(server: &Server, id: &str) -> Result<()> {
-    let deadline = Instant::now() + OPERATION_TIMEOUT;
-    let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
-    let unknown = || ApiError::new(404, "NotFound", format!("token {id:?} not found"));
-    let record = view.get(join_token::key(id).as_str()).ok_or_else(unknown)?;
-    match server.context.proposer.propose(internal::delete(record), deadline).await? {
-        Outcome::Committed { .. } => Ok(()),
-        // The token has expired or was deleted concurrently.
-        _ => Err(unknown()),
-    }
-}
-
-/// Whether a path is for replicas that join.
+/// Whether a path is for machines that join.
 pub fn is_for_joining(path: &str) -> bool {
-    matches!(path, AUTHORITY | JOIN)
+    matches!(path, AUTHORITY | JOIN | JOIN_INFO_PATH | JOIN_CLAIM_PATH)
 }
 
-/// Answers a replica that joins, before authentication.
+/// Answers a machine that joins, before authentication.
 pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incoming) -> Result<Response<Body>> {
     if path == AUTHORITY {
         require_method(head, &Method::GET)?;
@@ -261,7 +197,7 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     let token = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.strip_prefix("Bearer ")).and_then(|text| text.parse::<Token>().ok());
     let is_promotion = head.method == Method::PUT && token.as_ref().is_some_and(Token::is_for_witness);
-    let is_replacement = head.method == Method::DELETE && token.as_ref().is_some_and(|token| !token.is_for_witness());
+    let is_replacement = head.method == Method::DELETE && token.is_some();
     if !is_promotion && !is_replacement {
         require_method(head, &Method::POST).or_else(|_| require_method(head, &Method::GET))?;
     }
@@ -274,12 +210,17 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     }
     let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
     let body = body.map_err(|error| ApiError::bad_request(error.to_string()))?.to_bytes();
-    // Sequential and only with a valid token, because a response contains the keys of the cluster and nobody needs many
-    // of them.
-    let _turn = server.joining.lock().await;
+    // Membership requests are sequential and need a valid token, because a response contains the keys of the cluster and
+    // nobody needs many of them.
+    let _turn = if path == JOIN { Some(server.joining.lock().await) } else { None };
     // The token may have been revoked while a slow client sent its body.
     check_token(server, &token).await?;
-    let response = admit(server, (&token, &view), &head.method, &body).await?;
+    let response = match (path, &head.method) {
+        (JOIN, method) => admit(server, (&token, &view), method, &body).await?,
+        (JOIN_INFO_PATH, &Method::GET) => json(&setup::describe_to(server, &view, token.role()).await?)?,
+        (JOIN_CLAIM_PATH, &Method::POST) => json(&setup::claim_name(server, &parse(&body)?).await?)?,
+        _ => return Err(ApiError::method_not_allowed()),
+    };
     // An emergency rotation may have replaced the keys meanwhile. A witness promotion deletes its token and returns no keys.
     if !is_promotion {
         check_token(server, &token).await?;
@@ -319,11 +260,15 @@ async fn admit(
     method: &Method,
     body: &[u8],
 ) -> Result<Response<Body>> {
-    if token.is_for_witness() {
-        return witness::admit(server, token, method, body).await;
+    if token.role() == TokenRole::Worker {
+        let text = "this token is valid only for a worker: create one for a replica with `kontiki token create`";
+        return Err(ApiError::new(403, "Forbidden", text));
     }
     if method == Method::DELETE {
-        return json(&super::replacement::answer(server, parse(body)?).await?);
+        return json(&replacement::answer(server, token.role(), parse(body)?).await?);
+    }
+    if token.is_for_witness() {
+        return witness::admit(server, token, method, body).await;
     }
     let files = kontiki_pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if method == Method::GET {

@@ -225,6 +225,7 @@ fn index(server: &Server) -> Response<Body> {
         RELEASE,
         revocations::PATH,
         rotation::PATH,
+        kontiki_base::setup::SETTINGS_PATH,
         SNAPSHOT,
         STATUS,
         TOKENS,

@@ -1,9 +1,10 @@
-//! `DELETE /kontiki/join`, for `--replace-member-after`: lets a replica that has lost its data remove the dead voter of the same name.
+//! `DELETE /kontiki/join`, for `--replace-member-after` and `kontiki join --replace`: lets a machine remove the dead voter that it replaces.
 //!
 //! This is `kontiki member remove`, authorized by a join token and limited to an unreachable member. The joining replica polls
 //! and measures the downtime itself, so the cluster keeps no state. It then joins as a new member with a new ID.
 
 use kontiki_api::error::{ApiError, Result};
+use kontiki_pki::join_token::TokenRole;
 use kontiki_raft::Operation;
 use serde::{Deserialize, Serialize};
 
@@ -17,15 +18,20 @@ pub struct Replacement {
     pub remove: Option<u64>,
 }
 
-/// Returns the id of the silent voter of this name, if there is still one. The token has been verified.
-pub async fn answer(server: &Server, Replacement { name, remove }: Replacement) -> Result<Option<u64>> {
+/// Returns the id of the silent voter of this name, if there is still one. `role` is that of the verified token.
+pub async fn answer(
+    server: &Server,
+    role: TokenRole,
+    Replacement { name, remove }: Replacement,
+) -> Result<Option<u64>> {
     let replica = &server.context.replica;
     let Some(voter) = replica.members().into_iter().find(|info| info.voter && info.member.name == name) else {
         return Ok(None);
     };
     let refusal = |text: String| Err(ApiError::new(409, "Conflict", text));
-    if voter.is_witness() {
-        return refusal(format!("{name} is the name of a witness: use another --name"));
+    let voter_role = if voter.is_witness() { TokenRole::Witness } else { TokenRole::Replica };
+    if voter_role != role {
+        return refusal(format!("{name} is the name of a {}: use another --name", voter_role.name()));
     }
     if !replica.cluster_status().await.iter().any(|status| status.as_ref().is_err_and(|silent| silent.name == name)) {
         let address = voter.member.address;

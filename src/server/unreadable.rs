@@ -16,6 +16,7 @@ use kontiki_auth::stolen_tokens::{self, AuthenticatorReport, EPOCH, Epoch};
 use kontiki_backup::records as backup;
 use kontiki_base::records::internal::{Unreadable, check, decode_sequence};
 use kontiki_base::request::Query;
+use kontiki_base::setup::{self, SetupRecord};
 use kontiki_pki::rotation::machine::cross_signing::Archive;
 use kontiki_pki::rotation::{Report, Rotation};
 use kontiki_resources::respond::Body;
@@ -51,6 +52,7 @@ fn diagnose(record: &Record) -> Option<Unreadable> {
         (_, key) if key.starts_with(dismissals::PREFIX) => check::<dismissals::Stamps>(record).err(),
         (_, EPOCH) => check::<Epoch>(record).err(),
         (_, settings::KEY) => check::<Published>(record).err(),
+        (_, setup::KEY) => check::<SetupRecord>(record).err(),
         (_, key) if Subject::of_key(key).is_some() => check::<Revocation>(record).err(),
         (_, key) if key.starts_with(keys::REPORTS) => check::<Report>(record).err(),
         (_, key) if key.starts_with(stolen_tokens::REPORTS) => check::<AuthenticatorReport>(record).err(),

@@ -1,4 +1,4 @@
-//! Adds a witness to the cluster. A witness's join token grants nothing else: no response contains a private key or a setting.
+//! Adds a witness to the cluster. No response to a witness's join token contains a private key or a replica's flags.
 //!
 //! GET returns an [`Offer`], POST adds the witness as a learner and certifies its key, and PUT promotes it. A witness
 //! can't ask the leader for that itself. The promotion deletes the token, which stays in the witness's configuration.
@@ -10,8 +10,8 @@ use kontiki_pki::witness::{self, PublicKey};
 use kontiki_raft::{Invitation, Operation, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::Server;
-use super::members::{Offer, Request, check_request, delete_token, json, manage, parse, voters};
+use super::members::{Offer, Request, check_request, json, manage, parse, voters};
+use super::{Server, join_tokens};
 use kontiki_resources::respond::Body;
 
 #[derive(Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub(super) async fn admit(server: &Server, token: &Token, method: &Method, body:
             let Promotion { name } = parse(body)?;
             refuse_replica(server, &name)?;
             manage(server, Operation::Promote { name }).await?;
-            if let Err(error) = delete_token(server, token.id()).await {
+            if let Err(error) = join_tokens::delete(server, token.id()).await {
                 tracing::warn!(%error, ?token, "failed to delete the token of a witness that has joined");
             }
             json(&())

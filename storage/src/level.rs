@@ -30,6 +30,9 @@ pub const KEYS: u32 = 7;
 /// Replicas take turns on contended keys, and write the markers that let a write ignore concurrent admission changes.
 #[doc(hidden)]
 pub const CONTENTION: u32 = 8;
+/// Replicas keep the cluster settings of `kontiki init` current, serve them to joining machines, and accept worker tokens.
+#[doc(hidden)]
+pub const SETUP: u32 = 9;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Kept>) -> u32 {

@@ -231,6 +231,17 @@ impl Config {
         hosts.retain(|host| seen.insert(host.clone()));
         hosts
     }
+
+    /// The URL through which other machines join. The peer address is on a network that the machines share, whereas a guessed
+    /// advertise address follows the default route, which may lead elsewhere.
+    pub fn join_url(&self) -> String {
+        let is_guessed = self.listen.ip().is_unspecified() && !self.told.contains("advertise-address");
+        let peer_address = self.cluster.peer_address.as_deref().filter(|address| is_guessed && !is_wildcard(address));
+        match peer_address.and_then(|address| address.rsplit_once(':')) {
+            Some((host, _)) => format!("https://{host}:{}", self.advertise.port()),
+            None => format!("https://{}", self.advertise),
+        }
+    }
 }
 
 /// Whether `url` is a valid URL of an API server.

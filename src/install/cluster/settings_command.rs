@@ -1,0 +1,188 @@
+//! `kontiki settings`: shows and changes the settings that `kontiki init` has stored in the cluster.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand, ValueEnum};
+use kontiki_console::connection::ConnectionFlags;
+use kontiki_console::output::OutputFlag;
+use kontiki_console::table;
+use kontiki_console::terminal::confirm;
+use serde_json::json;
+
+use super::{ApiAddress, BackupSettings, ClusterApi, ClusterClient, ClusterInfo, ClusterSettings};
+
+const NEEDS_ADOPTION: &str = "these settings belong to the cluster from which this one was restored or recovered. If that \
+    cluster is gone for good, run `kontiki settings adopt`";
+const HOW_TO_APPLY: &str = "New machines inherit the change. To apply it to existing machines, run `kontiki join` on one at a time, replicas first.";
+
+#[derive(Args)]
+#[command(after_help = "Examples:\n  \
+    kontiki settings show\n  \
+    kontiki settings set --backup s3://backups/site-1\n  \
+    kontiki settings set --disable kube-proxy")]
+pub struct SettingsCommand {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Subcommand)]
+enum Action {
+    /// Show the settings that machines inherit
+    Show(Common),
+    /// Change settings. A machine applies them when you run `kontiki join` on it
+    Set {
+        #[command(flatten)]
+        changes: Changes,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Let a restored or recovered cluster take over the original cluster's API address and backup location
+    Adopt {
+        /// Don't ask whether the original cluster is gone
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        common: Common,
+    },
+}
+
+#[derive(Args)]
+struct Common {
+    #[command(flatten)]
+    connection: ConnectionFlags,
+    #[command(flatten)]
+    output: OutputFlag,
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+struct Changes {
+    /// Serve the API at this unused address, which moves among the replicas
+    #[arg(long, value_name = "ip")]
+    virtual_ip: Option<Ipv4Addr>,
+    /// Reach the API through your load balancer. The default port is 6443
+    #[arg(long, value_name = "host:port", value_parser = ApiAddress::load_balancer, conflicts_with = "virtual_ip")]
+    load_balancer: Option<ApiAddress>,
+    /// Back up to this shared directory or s3://bucket/prefix
+    #[arg(long, value_name = "location")]
+    backup: Option<String>,
+    /// URL of the S3-compatible server for --backup. Default: AWS
+    #[arg(long, value_name = "url", requires = "backup")]
+    backup_s3_endpoint: Option<String>,
+    /// Stop backing up. Existing backups are kept
+    #[arg(long, conflicts_with_all = ["backup", "backup_s3_endpoint"])]
+    no_backup: bool,
+    /// Turn on these built-in parts
+    #[arg(long, value_name = "parts", value_delimiter = ',')]
+    enable: Vec<Part>,
+    /// Turn off these built-in parts, to replace them with add-ons
+    #[arg(long, value_name = "parts", value_delimiter = ',')]
+    disable: Vec<Part>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    Dns,
+    PodNetwork,
+    KubeProxy,
+}
+
+pub fn run(command: &SettingsCommand) -> Result<()> {
+    let (Action::Show(common) | Action::Set { common, .. } | Action::Adopt { common, .. }) = &command.action;
+    let cluster = ClusterClient::with(common.connection.cluster()?);
+    let mut info = cluster.info()?;
+    let mut settings = info.settings.clone().context(
+        "this cluster has no settings from `kontiki init`. Its replicas are configured with the flags of `kontiki serve`",
+    )?;
+
+    let mut advice = String::new();
+    match &command.action {
+        Action::Show(_) if info.needs_adoption => eprintln!("warning: {NEEDS_ADOPTION}"),
+        Action::Set { changes, .. } => {
+            ensure!(!info.needs_adoption, NEEDS_ADOPTION);
+            changes.apply_to(&mut settings, &info)?;
+            cluster.store_settings(&settings, info.generation)?;
+            advice = format!("\n{HOW_TO_APPLY}\n");
+        }
+        Action::Adopt { yes, .. } if info.needs_adoption => {
+            if !yes {
+                confirm(&format!("{}\nIs the original cluster with these settings gone for good?", show(&settings)))?;
+            }
+            cluster.store_settings(&settings, info.generation)?;
+            info.needs_adoption = false;
+        }
+        Action::Show(_) | Action::Adopt { .. } => {}
+    }
+
+    let report = json!({"settings": settings, "needsAdoption": info.needs_adoption});
+    common.output.print(&(show(&settings) + &advice), &report);
+    Ok(())
+}
+
+impl Changes {
+    /// Fails if the result is invalid. An invalid value is not even sent, because it may contain a password.
+    fn apply_to(&self, settings: &mut ClusterSettings, cluster: &ClusterInfo) -> Result<()> {
+        if let Some(name) = self.virtual_ip.and_then(|address| machine_at(cluster, address)) {
+            bail!("--virtual-ip: this is the address of {name}. Choose an unused address on the machines' network");
+        }
+        if let Some(address) = self.virtual_ip.map(ApiAddress::VirtualIp).or_else(|| self.load_balancer.clone()) {
+            settings.api_address = address;
+        }
+
+        if self.no_backup || self.backup.is_some() {
+            let s3_endpoint = self.backup_s3_endpoint.clone();
+            settings.backup = self.backup.clone().map(|location| BackupSettings { location, s3_endpoint });
+        }
+
+        ensure!(
+            !self.enable.iter().any(|part| self.disable.contains(part)),
+            "--enable and --disable name the same part"
+        );
+        for part in self.enable.iter().chain(&self.disable) {
+            let is_enabled = self.enable.contains(part);
+            match part {
+                Part::Dns => settings.dns = is_enabled,
+                Part::PodNetwork => settings.pod_network = is_enabled,
+                Part::KubeProxy => settings.kube_proxy = is_enabled,
+            }
+        }
+
+        let problems = settings.problems();
+        ensure!(problems.is_empty(), problems.join("; "));
+        Ok(())
+    }
+}
+
+/// The name of the member or node that has this address.
+fn machine_at(cluster: &ClusterInfo, address: Ipv4Addr) -> Option<&String> {
+    let member = cluster.members.iter().find(|member| member.peer_address.starts_with(&format!("{address}:")));
+    let node = cluster.nodes.iter().find(|node| node.addresses.contains(&address.into()));
+    member.map(|member| &member.name).or(node.map(|node| &node.name))
+}
+
+fn show(settings: &ClusterSettings) -> String {
+    let on_or_off = |is_on| if is_on { "on" } else { "off" }.to_owned();
+    let address_kind = match settings.api_address {
+        ApiAddress::VirtualIp(_) => "virtual IP",
+        ApiAddress::LoadBalancer { .. } => "load balancer",
+        ApiAddress::Machine(_) => "one replica, without failover",
+    };
+    let backup = match &settings.backup {
+        Some(BackupSettings { location, s3_endpoint: Some(endpoint) }) => format!("{location} at {endpoint}"),
+        Some(backup) => backup.location.clone(),
+        None => "none".into(),
+    };
+    let rows = [
+        ("API address", format!("{} ({address_kind})", settings.api_address.url())),
+        ("Service range", settings.service_range.to_string()),
+        ("Pod range", settings.pod_range.to_string()),
+        ("DNS domain", settings.dns_domain.clone()),
+        ("DNS", on_or_off(settings.dns)),
+        ("Pod network", on_or_off(settings.pod_network)),
+        ("kube-proxy", on_or_off(settings.kube_proxy)),
+        ("Fast failover", on_or_off(settings.fast_failover)),
+        ("Backup", backup),
+    ];
+    table(["SETTING", "VALUE"], rows.map(|(name, value)| [name.to_owned(), value]))
+}
