@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use kontiki_console::block_on;
 use kontiki_console::connection::{Cluster, Request, status_code};
-use kontiki_server::join_tokens::bootstrap::{self, BINDINGS};
+use kontiki_operations::join_tokens::bootstrap::{self, BINDINGS};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLE_BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";

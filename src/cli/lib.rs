@@ -70,8 +70,8 @@ pub use serve::ServeFlags;
 pub use version::set_commit;
 
 use kontiki_console::{describe, terminal};
+use kontiki_operations::faults::pause;
 use kontiki_server::config::{is_address, is_name, is_wildcard};
-use kontiki_server::faults::pause;
 use kontiki_undo as undo;
 
 /// A Kubernetes API server with built-in replicated storage, which needs no etcd.
@@ -123,8 +123,10 @@ enum Command {
     Member(member::MemberCommand),
     /// Transfer leadership to another replica
     Leader(member::LeaderCommand),
-    /// Manage join tokens for new replicas
+    /// Manage join tokens for new machines
     Token(member::TokenCommand),
+    /// Show or change the cluster settings that machines inherit in `kontiki join`
+    Settings(kontiki_install::cluster::settings_command::SettingsCommand),
     /// Save, inspect and restore snapshots
     Snapshot(snapshot::SnapshotCommand),
     /// Show, verify and restore the continuous backup in --snapshot-dir
@@ -197,6 +199,7 @@ pub fn run() -> ExitCode {
         Command::Member(command) => member::run_member(command),
         Command::Leader(command) => member::run_leader(command),
         Command::Token(command) => member::run_token(command),
+        Command::Settings(command) => kontiki_install::cluster::settings_command::run(&command),
         Command::Snapshot(command) => snapshot::run(command),
         Command::Backup(command) => backup::run(command),
         Command::History(flags) => undo::history::run(flags),

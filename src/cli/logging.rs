@@ -6,8 +6,8 @@ use std::panic::PanicHookInfo;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use kontiki_base::stderr;
-use kontiki_server::diagnostics::log_level::SetLevel;
-use kontiki_server::diagnostics::recent_log;
+use kontiki_operations::diagnostics::recent_log;
+use kontiki_server::log_level::SetLevel;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{self, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -87,11 +87,13 @@ impl<S: Subscriber> Layer<S> for RecentLogLayer {
     }
 }
 
-/// Makes `RUST_LOG` directives for earlier releases, such as `kontiki::server=debug`, apply to the crate that the module has become.
+/// Makes `RUST_LOG` directives for earlier releases, such as `kontiki::server=debug`, apply to the crates that the module has become.
 fn with_crate_targets(directives: &str) -> String {
     let renamed =
         directives.replace("kontiki::replica::virtual_ip", "kontiki_virtual_ip").replace("kontiki::", "kontiki_");
-    format!("{directives},{renamed}")
+    let split_off = renamed.replace("kontiki_server", "kontiki_operations");
+    // Of two directives for one target, the later one applies.
+    format!("{split_off},{directives},{renamed}")
 }
 
 /// Prints a panic like the standard library's hook, but through the log's thread, because a direct write to stderr can block.
@@ -120,6 +122,7 @@ mod tests {
         let filter = EnvFilter::new(with_crate_targets("warn,kontiki::server=debug,kontiki::http=debug"));
         tracing::subscriber::with_default(tracing_subscriber::fmt().with_env_filter(filter).finish(), || {
             assert!(tracing::enabled!(target: "kontiki_server::listen", Level::DEBUG));
+            assert!(tracing::enabled!(target: "kontiki_operations::members", Level::DEBUG));
             assert!(tracing::enabled!(target: "kontiki::http", Level::DEBUG));
             assert!(!tracing::enabled!(target: "kontiki_replica", Level::DEBUG));
         });

@@ -15,7 +15,7 @@ use serde_json::Value;
 use kontiki_console::connection::{ConnectionFlags, Request, status_code};
 use kontiki_console::output::OutputFlag;
 use kontiki_console::{duration, table};
-use kontiki_server::members::{LEADER, MEMBERS, TOKENS};
+use kontiki_operations::members::{LEADER, MEMBERS, TOKENS};
 
 const TOKEN_ID_DIGITS: usize = 8;
 const PACKAGE_CONFIG: &str = "/etc/kontiki/kontiki.yaml";

@@ -10,11 +10,11 @@ use http::Method;
 use kontiki_auth::NODE_PREFIX;
 use kontiki_auth::certificates::to_pem;
 use kontiki_auth::revocations::{Revocation, Subject};
+use kontiki_operations::keys::revocations::PATH;
 use kontiki_pki::inventory::{Kind, first_id};
 use kontiki_pki::kubeconfig::Kubeconfig;
 use kontiki_pki::rotation::keyring::Keyring;
 use kontiki_pki::{Authority, Pair, pem};
-use kontiki_server::keys::revocations::PATH;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

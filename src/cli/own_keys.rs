@@ -14,7 +14,7 @@ use kontiki_pki::pem;
 use kontiki_pki::rotation::keyring::Keyring;
 use kontiki_store::decode_stored;
 
-use kontiki_server::settings::{self, EXTERNAL_SIGNER, Published, TOKEN_KEYS};
+use kontiki_operations::settings::{self, EXTERNAL_SIGNER, Published, TOKEN_KEYS};
 
 /// Checks a PKI directory against a restored state, and fails for a CA that the cluster didn't trust. A wrong signing key is only
 /// a warning, because flags may name the right one. A directory without a CA passes, and so does one from after a later rotation.

@@ -1,6 +1,6 @@
 //! `kontiki revoke`: makes all replicas reject a key, a user or a node, and lists or lifts such revocations.
 //!
-//! The server does the work, in `kontiki_server::keys::revocations`. `kontiki rotate` shares the request helpers here.
+//! The server does the work, in `kontiki_operations::keys::revocations`. `kontiki rotate` shares the request helpers here.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use kontiki_console::connection::{Cluster, ConnectionFlags, Request, error_respo
 use kontiki_console::output::OutputFlag;
 use kontiki_console::terminal::{confirm, inline};
 use kontiki_console::{block_on, table};
+use kontiki_operations::keys::revocations::{Effect, PATH};
 use kontiki_proxy::encode_query;
-use kontiki_server::keys::revocations::{Effect, PATH};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 

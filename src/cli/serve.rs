@@ -72,6 +72,10 @@ fn limit_short_help(flag: Arg) -> Arg {
 pub struct ServeFlags {
     #[command(flatten)]
     pub(super) file: ConfigFile,
+    /// Second YAML file with flags, which --config and the command line override. `kontiki init` and `kontiki join`
+    /// generate one
+    #[arg(long, value_name = "file")]
+    config_defaults: Option<InputFile>,
     /// Directory for the Raft log, the objects and the certificates of this replica
     #[arg(long, value_name = "dir", help_heading = REPLICA)]
     pub data_dir: PathBuf,
@@ -104,6 +108,9 @@ pub struct ServeFlags {
     /// File with the join token, or - for stdin. It can be deleted after the join
     #[arg(long, value_name = "file", group = "join_token", requires = "join", help_heading = REPLICA)]
     pub(super) token_file: Option<InputFile>,
+    /// Exit instead of creating a new cluster if the data directory has no data and --join is not set
+    #[arg(long, conflicts_with = "initial_cluster", help_heading = REPLICA)]
+    never_bootstrap: bool,
     /// Join as a permanent learner, which serves requests but has no vote
     #[arg(long, requires = "join", help_heading = REPLICA)]
     pub learner: bool,
@@ -401,7 +408,11 @@ pub struct ServeFlags {
 impl ServeFlags {
     /// Whether the flags can be read a second time. They can't if one of their files is stdin or a pipe.
     pub(super) fn is_repeatable(&self) -> bool {
-        self.file.is_repeatable() && !self.token_file.as_ref().is_some_and(InputFile::is_stream)
+        self.config_is_repeatable() && !self.token_file.as_ref().is_some_and(InputFile::is_stream)
+    }
+
+    fn config_is_repeatable(&self) -> bool {
+        self.file.is_repeatable() && !self.config_defaults.as_ref().is_some_and(InputFile::is_stream)
     }
 
     /// Whether the data directory has a Raft log. The log isn't opened, because a running member checks its flags too.
@@ -423,8 +434,9 @@ const EGRESS: &str = "Egress selector flags";
 const TRACES: &str = "Traces flags";
 
 /// All flags that a witness has.
-const WITNESS_FLAGS: [&str; 14] = [
+const WITNESS_FLAGS: [&str; 15] = [
     "config",
+    "config-defaults",
     "data-dir",
     "name",
     "peer-address",
@@ -520,7 +532,7 @@ pub(super) fn explicit_flags(matches: &ArgMatches) -> BTreeSet<String> {
 
 pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
     let is_small = flags.memory_limit.is_some_and(|limit| limit.0 < kontiki_limits::allocator::SMALL_BYTES);
-    if (flags.witness || is_small) && flags.file.is_repeatable() {
+    if (flags.witness || is_small) && flags.config_is_repeatable() {
         kontiki_limits::allocator::save_memory();
     }
 
@@ -544,7 +556,7 @@ pub fn first_line(error: clap::Error) -> anyhow::Error {
 pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
     let set_log_level = flags.logging.start_for_member()?;
     match super::pflag::boolean(&flags.profiling) {
-        Some(true) => kontiki_server::diagnostics::log_level::enable(set_log_level),
+        Some(true) => kontiki_server::log_level::enable(set_log_level),
         Some(false) => {}
         None => tracing::warn!("--profiling is neither true nor false, so /debug/flags/v is disabled"),
     }
@@ -561,6 +573,12 @@ pub fn validate(mut flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> an
     {
         let problem = format!("--{other} does not apply to a witness, which holds no objects and serves no API");
         return Err(configure::error("--witness", problem, "remove that flag").into());
+    }
+    if flags.never_bootstrap && flags.join.is_none() && !flags.has_data() {
+        let problem = format!("{} has no data, and this replica must not create a cluster", flags.data_dir.display());
+        let fix = "if the disk is not mounted, mount it. If the data is lost, run `kontiki reset`, and then \
+                   `kontiki join --replace` or `kontiki init --restore`";
+        return Err(configure::error("--never-bootstrap", problem, fix).into());
     }
 
     let explicit = explicit_flags(matches);

@@ -17,10 +17,10 @@ use answer::{Member, Status};
 use kontiki_console::connection::ConnectionFlags;
 use kontiki_console::terminal::inline;
 use kontiki_limits::breakdown::Part;
-use kontiki_server::status::CHECK;
-use kontiki_server::status::finding::{AT_LIMIT, MEMORY_SHORT, NEAR_LIMIT};
-use kontiki_server::status::workloads::{NOTES, Note};
-use kontiki_server::top::report::DelayedRequests;
+use kontiki_operations::status::CHECK;
+use kontiki_operations::status::finding::{AT_LIMIT, MEMORY_SHORT, NEAR_LIMIT};
+use kontiki_operations::status::workloads::{NOTES, Note};
+use kontiki_operations::top::report::DelayedRequests;
 use survival::Survival;
 use tolerance::Tolerance;
 

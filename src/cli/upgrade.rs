@@ -1,6 +1,6 @@
 //! `kontiki upgrade`: moves a running cluster to the next Kubernetes version, or back. Either move is a *switch*.
 //!
-//! The server checks and makes the switch, in `kontiki_server::release`. Its [`Verdict`] lists *obstacles*, which prevent the
+//! The server checks and makes the switch, in `kontiki_operations::release`. Its [`Verdict`] lists *obstacles*, which prevent the
 //! switch, and *risks*, which `--force` accepts. A rollback stays possible until the upgrade is finalized.
 
 use std::time::Duration;
@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 use kontiki_console::connection::{Cluster, ConnectionFlags, Request, status_code};
 use kontiki_console::output::OutputFlag;
 use kontiki_console::terminal::inline;
-use kontiki_server::release::report::Report;
-use kontiki_server::release::{RELEASE, Verdict, WAY_BACK};
+use kontiki_operations::release::report::Report;
+use kontiki_operations::release::{RELEASE, Verdict, WAY_BACK};
 
 /// Long enough for the server's preflight check, which reads all objects.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);

@@ -13,7 +13,7 @@ use kontiki_console::connection::{ConnectionFlags, Request};
 use kontiki_console::output::OutputFlag;
 use kontiki_console::table;
 use kontiki_console::terminal::inline;
-use kontiki_server::history::USAGE;
+use kontiki_operations::history::USAGE;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 

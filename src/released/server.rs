@@ -27,7 +27,7 @@ pub mod aggregator {
 
     /// Asks each server when its API service changes, and at intervals.
     pub async fn follow(server: Arc<Server>) {
-        kontiki_server::aggregator::follow(server.internal().clone()).await;
+        kontiki_server::aggregator::follow(server.internal().api.clone()).await;
     }
 
     pub mod availability {
@@ -83,20 +83,20 @@ pub mod fairness {
 
 pub mod faults {
     use super::*;
-    pub use kontiki_server::faults::FAULTS;
+    pub use kontiki_operations::faults::FAULTS;
 
     /// Answers a request for [`FAULTS`] and `rest`, or returns `None` if the path doesn't exist.
     pub async fn answer(server: &Server, head: &Parts, rest: &str, query: &Query) -> Result<Option<Response<Body>>> {
-        kontiki_server::faults::answer(server.internal(), head, rest, query).await
+        kontiki_operations::faults::answer(server.internal(), head, rest, query).await
     }
 
     /// Carries out the orders for this replica.
     pub async fn execute_orders(server: Arc<Server>) {
-        kontiki_server::faults::execute_orders(server.internal().clone()).await;
+        kontiki_operations::faults::execute_orders(server.internal().clone()).await;
     }
 
     pub mod pause {
-        pub use kontiki_server::faults::pause::{SUBCOMMAND, is_possible, parent, this_process};
+        pub use kontiki_operations::faults::pause::{SUBCOMMAND, is_possible, parent, this_process};
     }
 }
 
@@ -114,7 +114,7 @@ pub mod handle {
         connection: &Arc<Connection>,
         request: http::Request<Incoming>,
     ) -> (Response<Body>, Sending) {
-        kontiki_server::handle::handle(server.internal().clone(), peer, connection, request).await
+        kontiki_server::handle::handle(server.internal().handlers(), peer, connection, request).await
     }
 }
 
@@ -125,11 +125,11 @@ pub mod health {
 
 pub mod history {
     use super::*;
-    pub use kontiki_server::history::{Archive, HISTORY, HISTORY_SECRETS, USAGE};
+    pub use kontiki_operations::history::{Archive, HISTORY, HISTORY_SECRETS, USAGE};
 
     /// Answers a request, or returns `None` if the path doesn't exist.
     pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) -> Result<Option<Response<Body>>> {
-        kontiki_server::history::answer(server.internal(), head, path, query).await
+        kontiki_operations::history::answer(server.internal(), head, path, query).await
     }
 }
 
@@ -138,7 +138,7 @@ pub mod isolation {
 
     /// Runs from the time at which the replica is ready.
     pub async fn watch(server: Arc<Server>) {
-        kontiki_server::isolation::watch(server.internal().clone()).await;
+        kontiki_server::isolation::watch(server.internal().api.clone()).await;
     }
 }
 
@@ -154,30 +154,31 @@ pub mod listen {
         streams: u32,
         connections: Connections,
     ) {
-        kontiki_server::listen::serve(server.internal().clone(), listener, tls, streams, connections, Vec::new()).await;
+        kontiki_server::listen::serve(server.internal().handlers(), listener, tls, streams, connections, Vec::new())
+            .await;
     }
 
     /// Serves connections of this process to itself, also while it stops: requests in progress may depend on them.
     pub async fn serve_in_process(server: Arc<Server>, streams: Receiver<DuplexStream>, connections: Connections) {
-        kontiki_server::listen::serve_in_process(server.internal().clone(), streams, connections).await;
+        kontiki_server::listen::serve_in_process(server.internal().handlers(), streams, connections).await;
     }
 }
 
 pub mod members {
     use super::*;
-    pub use kontiki_server::members::{
+    pub use kontiki_operations::members::{
         AUTHORITY, JOIN, LEADER, MEMBERS, Offer, PEER_ADDRESS_HEADER, Request, TOKENS, WITNESS_TOKENS, Welcome,
         is_for_joining,
     };
 
     /// Answers a request, or returns `None` if the path doesn't exist.
     pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) -> Result<Option<Response<Body>>> {
-        kontiki_server::members::answer(server.internal(), head, path, query).await
+        kontiki_operations::members::answer(server.internal(), head, path, query).await
     }
 
     /// Answers a replica that joins, before authentication.
     pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incoming) -> Result<Response<Body>> {
-        kontiki_server::members::joining(server.internal(), head, path, body).await
+        kontiki_operations::members::joining(server.internal(), head, path, body).await
     }
 }
 
@@ -203,7 +204,7 @@ pub mod openapi {
         query: &Query,
         headers: &HeaderMap,
     ) -> Result<Option<Response<Body>>> {
-        kontiki_server::openapi::answer(server.internal(), path, query, headers).await
+        kontiki_server::openapi::answer(&server.internal().api, path, query, headers).await
     }
 }
 
@@ -213,7 +214,8 @@ pub mod outgoing {
 
 pub mod paths {
     use super::*;
-    pub use kontiki_server::paths::{SNAPSHOT, STATUS};
+    pub use kontiki_base::protocol::STATUS;
+    pub use kontiki_operations::snapshot::SNAPSHOT;
 
     /// Answers a request, or returns `None` if the path doesn't exist.
     pub async fn answer(
@@ -222,7 +224,8 @@ pub mod paths {
         info: &RequestInfo,
         query: &Query,
     ) -> Result<Option<Response<Body>>> {
-        kontiki_server::paths::answer(server.internal(), head, info, query).await
+        let handlers = server.internal().handlers();
+        kontiki_server::paths::answer(&handlers.server, &handlers.operations, head, info, query).await
     }
 }
 
@@ -235,7 +238,9 @@ pub mod service {
 }
 
 pub mod settings {
-    pub use kontiki_server::settings::{Difference, Published, Values, shown, value_of, write_gates, write_metrics};
+    pub use kontiki_operations::settings::{
+        Difference, Published, Values, shown, value_of, write_gates, write_metrics,
+    };
 }
 
 pub mod sni {
@@ -255,7 +260,7 @@ pub mod tls {
 }
 
 pub mod witness {
-    pub use kontiki_server::witness::{Promotion, WitnessRequest, WitnessWelcome};
+    pub use kontiki_operations::witness::{Promotion, WitnessRequest, WitnessWelcome};
 }
 
 pub mod work {

@@ -12,6 +12,8 @@ use kontiki_auth::rbac::{Rbac, Rule};
 use kontiki_limits::descriptors::Descriptors;
 use kontiki_limits::long_running::LongRunning;
 use kontiki_limits::window::Windows;
+use kontiki_operations::Server;
+use kontiki_operations::history::Archive;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_proxy::Backends;
 use kontiki_raft::Replica;
@@ -21,12 +23,10 @@ use kontiki_resources::feeds::Feeds;
 use kontiki_resources::index::Indexes;
 use kontiki_resources::registry::Types;
 use kontiki_resources::release::Releases;
-use kontiki_server::Server;
 use kontiki_server::aggregator::Aggregator;
 use kontiki_server::browsers::BrowserHeaders;
 use kontiki_server::config::Config;
 use kontiki_server::fairness::Fairness;
-use kontiki_server::history::Archive;
 use kontiki_server::zpages::Pages;
 use kontiki_storage::Store;
 use kontiki_store::Proposer;
@@ -93,25 +93,18 @@ pub(crate) fn assemble(
         dismissal: Dismissal::new(stopping, &serving),
         serving,
     });
-    Ok(Arc::new(Server {
+    let api = Arc::new(kontiki_server::Server {
         aggregator: Aggregator::new(context.clone(), front_proxy, stopping),
         context,
         openapi: OpenApi::with_caches(config.settings.gates, memory.openapi()),
         making_openapi: Default::default(),
         address: config.advertise.to_string(),
-        join_url: config.join_url(),
-        shared_pki: pki.cluster.dir.clone(),
-        joining: Default::default(),
-        allowed_faults: config.allowed_faults.clone(),
         impersonation: Remembered::new(config.settings.gates),
         health: Arc::default(),
-        status: Default::default(),
-        top: Default::default(),
-        keys: Default::default(),
+        streams: Default::default(),
         data_keys,
         pages: Pages::new(config.flags.clone()).with_gates(config.settings.gates),
         audit,
-        archive,
         fairness: if config.priority_and_fairness {
             Fairness::follow(replica.store(), config.max_reading + config.max_writing, stopping)
         } else {
@@ -121,6 +114,17 @@ pub(crate) fn assemble(
         browser_headers: BrowserHeaders::new(&config.cors_origins, &config.hsts_directives)?,
         certificate,
         stopping: stopping.clone(),
+    });
+    Ok(Arc::new(Server {
+        api,
+        join_url: config.join_url(),
+        shared_pki: pki.cluster.dir.clone(),
+        joining: Default::default(),
+        allowed_faults: config.allowed_faults.clone(),
+        status: Default::default(),
+        top: Default::default(),
+        keys: Default::default(),
+        archive,
     }))
 }
 

@@ -30,10 +30,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::loops::{MAX_STALL, WRITE_TIMEOUT};
-use kontiki_server::Server;
+use kontiki_operations::Server;
+use kontiki_operations::keys::is_backup_key_revoked;
+use kontiki_operations::status::off_site::LOCAL_GAP;
 use kontiki_server::config::{Config, Snapshots};
-use kontiki_server::keys::is_backup_key_revoked;
-use kontiki_server::status::off_site::LOCAL_GAP;
 
 /// Download rate limits for verifying the backup. A bucket may be behind a slow link.
 const BUCKET_BYTES_PER_SECOND: u64 = 4 << 10;

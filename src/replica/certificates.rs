@@ -26,9 +26,10 @@ use tokio::time::{sleep, timeout};
 use super::bootstrap::{self, Scope};
 use super::loops::MAX_STALL;
 use super::pki::{Pki, record_expiration};
+use kontiki_operations::Server;
+use kontiki_operations::keys::{self, InUse};
 use kontiki_server::config::Config;
-use kontiki_server::keys::{self, InUse};
-use kontiki_server::{Server, tls};
+use kontiki_server::tls;
 
 /// The interval at which the files are read.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -12,8 +12,8 @@ use kontiki_storage::Encryption;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+use kontiki_operations::history::Backup;
 use kontiki_server::config::Config;
-use kontiki_server::history::Backup;
 
 const MAX_BYTES: u64 = 1 << 30;
 /// The history takes at most 1/20 of its file system.

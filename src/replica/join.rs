@@ -24,12 +24,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::records::{self, MemberRecord, Notes, Past, hex};
 use super::{pki, target};
-use kontiki_server::Server;
+use kontiki_operations::Server;
+use kontiki_operations::members::{JOIN, Offer, Request, Welcome};
+use kontiki_operations::replacement::Replacement;
+use kontiki_operations::settings::Values;
+use kontiki_operations::witness::{Promotion, WitnessRequest, WitnessWelcome};
 use kontiki_server::config::{Config, ConfigError, Join};
-use kontiki_server::members::{JOIN, Offer, Request, Welcome};
-use kontiki_server::replacement::Replacement;
-use kontiki_server::settings::Values;
-use kontiki_server::witness::{Promotion, WitnessRequest, WitnessWelcome};
 
 /// The time to look for a replica that accepts the request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::join::{self, Reminder};
 use super::pki::share_a_certificate;
+use kontiki_operations::members::TOKENS;
 use kontiki_server::config::{Config, Join, Kubeadm};
-use kontiki_server::members::TOKENS;
 
 /// The file in the data directory that allows a replica to found a cluster.
 const FIRST: &str = "first";

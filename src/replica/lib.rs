@@ -61,12 +61,13 @@ use assemble::{OpenedFiles, assemble};
 use certificates::Reloader;
 use checks::{Baseline, Checks, Lacks, ReadFlags};
 use data_dir::{DataDirLock, ReplacementWatch};
+use kontiki_operations::Server;
+use kontiki_operations::history::Archive;
+use kontiki_operations::keys::holders;
+use kontiki_operations::status::finding::PART_MISSING;
 use kontiki_server::config::Config;
 use kontiki_server::health::Startup;
-use kontiki_server::history::Archive;
-use kontiki_server::keys::holders;
-use kontiki_server::status::finding::PART_MISSING;
-use kontiki_server::{Server, listen};
+use kontiki_server::listen;
 use kontiki_virtual_ip::VirtualIp;
 use kontiki_virtual_ip::clients::Clients;
 use loops::{Identity, legacy_tokens};
@@ -275,7 +276,7 @@ fn accept(
     connections: &Connections,
 ) -> io::Result<JoinHandle<()>> {
     let accepting = listen::serve(
-        server.clone(),
+        server.handlers(),
         listener,
         reloader.tls.clone(),
         config.http2_streams,
@@ -284,7 +285,7 @@ fn accept(
     );
     let accepting =
         threads.runtime().spawn(tasks::supervise("accepts connections", server.stopping.clone(), accepting));
-    let in_process = listen::serve_in_process(server.clone(), egress.listen(), connections.clone());
+    let in_process = listen::serve_in_process(server.handlers(), egress.listen(), connections.clone());
     // Running requests may still need it while the replica stops.
     tokio::spawn(tasks::supervise("serves the replica's own requests", server.stopping.clone(), in_process));
     tasks::spawn("renews certificates", &server.stopping, reloader.run(signal(SignalKind::hangup())?));

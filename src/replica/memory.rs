@@ -19,10 +19,10 @@ use tikv_jemalloc_ctl::{Access, AsName};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::loops::WRITE_TIMEOUT;
+use kontiki_operations::Server;
+use kontiki_operations::settings::Published;
 use kontiki_resources::versions;
-use kontiki_server::Server;
 use kontiki_server::config::Config;
-use kontiki_server::settings::Published;
 
 /// The usage must fall this far below a threshold before that is logged, so that churn doesn't fill the log.
 const HYSTERESIS_PERCENT: u64 = 5;

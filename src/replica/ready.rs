@@ -9,9 +9,9 @@ use kontiki_api::release::Release;
 use kontiki_api::version;
 use kontiki_base::daemon::service;
 use kontiki_base::tasks;
+use kontiki_operations::{Server, faults};
 use kontiki_raft::{BarrierError, Replica};
 use kontiki_server::config::Config;
-use kontiki_server::{Server, faults};
 use tokio::time::Instant;
 
 use crate::join::Joining;

@@ -13,10 +13,10 @@ use super::memory::Monitor;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::release::Follower;
 use super::settings::InForce;
+use kontiki_operations::Server;
+use kontiki_operations::settings::{Difference, Published, shown};
 use kontiki_resources::release::stored;
-use kontiki_server::Server;
 use kontiki_server::config::Config;
-use kontiki_server::settings::{Difference, Published, shown};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which files are written again, in case that has failed or somebody has replaced their directory.
@@ -76,7 +76,7 @@ impl RecordWriter {
                 return error;
             }
             self.publish().await;
-            if let Err(error) = kontiki_server::setup::maintain(&self.server).await {
+            if let Err(error) = kontiki_operations::setup::maintain(&self.server).await {
                 tracing::warn!(%error, "failed to update the members and names in the cluster settings");
             }
             self.write_files().await;

@@ -13,8 +13,8 @@ use kontiki_storage::create_private_dir;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use kontiki_operations::settings::Values;
 use kontiki_server::config::Config;
-use kontiki_server::settings::Values;
 
 /// The number of addresses of earlier clusters that a record keeps.
 const MAX_FORMER_ADDRESSES: usize = 32;

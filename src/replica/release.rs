@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep};
 use super::START_RETRY_INTERVAL;
 use super::bootstrap::{self, Scope};
 use super::records::Notes;
+use kontiki_operations::Server;
+use kontiki_operations::release::statement::{PREFIX, Statement};
+use kontiki_operations::release::{Options, STORE_TIMEOUT, preview_warning, put, switch, unchanged, wrong_step};
 use kontiki_resources::release::{Served, founding_records, since, stored};
-use kontiki_server::Server;
 use kontiki_server::config::{Config, ConfigError};
-use kontiki_server::release::statement::{PREFIX, Statement};
-use kontiki_server::release::{Options, STORE_TIMEOUT, preview_warning, put, switch, unchanged, wrong_step};
 
 /// A check may read all objects, so the pause before the next one is this many times its duration, within these limits.
 const PAUSE_FACTOR: u32 = 20;

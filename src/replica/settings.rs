@@ -16,10 +16,10 @@ use kontiki_pki::rotation::Rotation;
 use tokio::sync::watch;
 
 use kontiki_admission::Plugins;
+use kontiki_operations::Server;
+use kontiki_operations::settings::{BACKUP, EXTERNAL_SIGNER, Values, agree, shown, value_of};
 use kontiki_resources::release::Chosen;
-use kontiki_server::Server;
 use kontiki_server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use kontiki_server::settings::{BACKUP, EXTERNAL_SIGNER, Values, agree, shown, value_of};
 
 /// The published value of `--api-audiences` while it defaults to the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -337,7 +337,7 @@ pub fn inherit(config: &mut Config, values: &Values) -> Values {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kontiki_server::settings::TOKEN_KEYS;
+    use kontiki_operations::settings::TOKEN_KEYS;
 
     #[test]
     fn keys_of_a_rotation_do_not_keep_a_replica_from_joining() {

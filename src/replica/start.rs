@@ -38,11 +38,11 @@ use super::settings::{self, InForce};
 use super::threads::Threads;
 use super::{addresses, certificates, history, kubeadm, release, virtual_ip};
 use kontiki_admission::Plugins;
+use kontiki_operations::settings::Published;
+use kontiki_operations::status::finding::{NO_LISTENER, PART_MISSING};
 use kontiki_resources::release::{FLAG, stored};
 use kontiki_server::config::{Config, ConfigError};
-use kontiki_server::settings::Published;
 use kontiki_server::sni::Sni;
-use kontiki_server::status::finding::{NO_LISTENER, PART_MISSING};
 use kontiki_server::{listen, tls};
 
 pub const PORT_FLAG: &str = "--secure-port";

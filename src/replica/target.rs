@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 use super::join::Reminder;
 use super::pki::{certificates, share_a_certificate};
 use super::records::{Past, hex};
+use kontiki_operations::members::{AUTHORITY, PEER_ADDRESS_HEADER};
 use kontiki_server::config::{Config, Join, is_address};
 use kontiki_server::health::CLUSTER_HEADER;
-use kontiki_server::members::{AUTHORITY, PEER_ADDRESS_HEADER};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -11,8 +11,8 @@ use kontiki_backup::location::Location;
 use kontiki_backup::stolen::{known_to_cluster, markers};
 use kontiki_base::backoff::Backoff;
 use kontiki_base::tasks;
+use kontiki_operations::{Server, keys};
 use kontiki_server::config::Config;
-use kontiki_server::{Server, keys};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kontiki_operations::Server;
 use kontiki_server::config::{Config, ConfigError};
-use kontiki_server::{Server, paths};
+use kontiki_server::paths;
 use kontiki_virtual_ip::status::State;
 use kontiki_virtual_ip::{Host, Rank, Settings, VirtualIp};
 use tokio::net::TcpListener;
@@ -88,7 +89,7 @@ impl Host for ServerHost {
     }
 
     fn status(&self) -> Option<State> {
-        kontiki_server::virtual_ip::diagnose(&self.server, &[])
+        kontiki_operations::virtual_ip::diagnose(&self.server, &[])
     }
 
     fn dismiss_clients(&self) -> BoxFuture<'_, ()> {

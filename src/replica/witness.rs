@@ -58,7 +58,7 @@ async fn serve(config: &Config, witness: &Witness, read_flags: Option<ReadFlags>
     let registry = Registry::new();
     replica.register_metrics(&registry)?;
     kontiki_base::stderr::register_metrics(&registry);
-    kontiki_server::diagnostics::recent_log::register_metrics(&registry);
+    kontiki_operations::diagnostics::recent_log::register_metrics(&registry);
     let observed = Arc::new(Observed { replica: replica.clone(), registry, ready: ready.clone() });
     let _calls = super::keys::witness::serve(&replica, config, observed.clone());
     if let Some(metrics_listener) = metrics_listener {

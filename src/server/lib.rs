@@ -1,4 +1,5 @@
-//! The HTTP server: the listener, the life of a request (`handle`), and endpoints that are not resources.
+//! The HTTP server: the listener, the life of a request (`handle`), and Kubernetes' non-resource endpoints.
+//! Kontiki's own endpoints are in another crate, behind the interface in [`operations`].
 //!
 //! This crate is internal. `src/released/server.rs` lists its released items.
 
@@ -7,43 +8,30 @@ pub mod browsers;
 mod chunks;
 mod coalesce;
 pub mod config;
-pub mod diagnostics;
 pub mod discovery;
 pub mod fairness;
-pub mod faults;
 pub mod goaway;
 pub mod handle;
 pub mod health;
-pub mod history;
 pub mod isolation;
-pub mod join_tokens;
-pub mod keys;
 mod large_headers;
 pub mod listen;
-pub mod members;
+pub mod log_level;
 pub mod memory;
 pub mod metrics;
 pub mod openapi;
+pub mod operations;
 pub mod outgoing;
 pub mod paths;
-pub mod release;
-pub mod replacement;
 pub mod request_body;
-pub mod settings;
-pub mod setup;
 pub mod sni;
 pub mod socket;
-pub mod status;
+pub mod streams;
 pub mod target;
 pub mod tls;
-pub mod top;
-mod unreadable;
-pub mod virtual_ip;
-pub mod witness;
 pub mod work;
 pub mod zpages;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use kontiki_api::openapi::OpenApi;
@@ -70,28 +58,15 @@ pub struct Server {
     pub making_openapi: tokio::sync::Mutex<()>,
     /// The advertised address of this replica, `host:port`.
     pub address: String,
-    /// The URL through which other machines join.
-    pub join_url: String,
-    /// The directory with the certificates and keys that all replicas share.
-    pub shared_pki: PathBuf,
-    /// Serializes the addition of replicas.
-    pub joining: tokio::sync::Mutex<()>,
-    /// `--allow-faults`.
-    pub allowed_faults: std::collections::BTreeSet<crate::config::Fault>,
     pub impersonation: impersonate::Remembered,
     pub health: Arc<Health>,
-    /// The inputs of `kontiki status`: member reports, controller activity and the backup.
-    pub status: status::Status,
-    /// The accounting of recent requests, for `kontiki top`.
-    pub top: top::Top,
-    /// The state of key rotation and credential revocation.
-    pub keys: keys::Keys,
+    /// The open watches and tunnels, which end when their client loses access.
+    pub streams: streams::Streams,
     /// The keys for encryption at rest. `None` without `--encryption-provider-config`.
     pub data_keys: Option<Arc<DataKeys>>,
     /// `/statusz` and `/flagz`.
     pub pages: Pages,
     pub audit: Audit,
-    pub archive: history::Archive,
     /// The scheduler of priority and fairness.
     pub fairness: Arc<Fairness>,
     /// The share of HTTP/2 requests after which their connection is closed gracefully.

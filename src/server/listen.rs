@@ -46,8 +46,8 @@ use super::large_headers::{self, HeaderBlocks};
 use super::outgoing::{Outgoing, Tracked};
 use super::socket::Socket;
 use super::target::{HYPER_HEAD_BYTES, HYPER_HEADERS, Targets, Tickets};
-use crate::Server;
 use crate::metrics::METRICS;
+use crate::operations::Handlers;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An idle connection is closed after this time, as by kube-apiserver.
@@ -77,18 +77,18 @@ const MAX_OWN_CONNECTIONS: usize = 1000;
 /// Connections to a virtual IP are recorded in `clients`.
 #[inline(never)]
 pub fn serve(
-    server: Arc<Server>,
+    handlers: Handlers,
     listener: TcpListener,
     tls: Arc<ArcSwap<ServerConfig>>,
     max_streams: u32,
     connections: Connections,
     clients: Vec<Arc<Clients>>,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(accept_clients(server, listener, tls, max_streams, connections, clients))
+    Box::pin(accept_clients(handlers, listener, tls, max_streams, connections, clients))
 }
 
 async fn accept_clients(
-    server: Arc<Server>,
+    handlers: Handlers,
     listener: TcpListener,
     tls: Arc<ArcSwap<ServerConfig>>,
     max_streams: u32,
@@ -96,22 +96,26 @@ async fn accept_clients(
     clients: Vec<Arc<Clients>>,
 ) {
     LazyLock::force(&large_headers::REJECTED);
-    kontiki_base::tasks::spawn("closes unread connections", &server.stopping, connections.clone().end_unread());
-    let guard = crate::memory::guard_sockets(server.clone(), connections.clone());
-    kontiki_base::tasks::spawn("measures socket buffers", &server.stopping, guard);
+    kontiki_base::tasks::spawn(
+        "closes unread connections",
+        &handlers.server.stopping,
+        connections.clone().end_unread(),
+    );
+    let guard = crate::memory::guard_sockets(handlers.server.clone(), connections.clone());
+    kontiki_base::tasks::spawn("measures socket buffers", &handlers.server.stopping, guard);
     let start_connection = |stream: TcpStream, address: SocketAddr, socket| {
         let local = stream.local_addr().ok().map(|local| local.ip());
         let is_local = local == Some(address.ip());
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let slot = connections.enter(socket, address.ip(), is_local);
-        let server = server.clone();
-        let tls = TlsAcceptor::from(server.certificate.config_at(local, tls.load_full()));
+        let handlers = handlers.clone();
+        let tls = TlsAcceptor::from(handlers.server.certificate.config_at(local, tls.load_full()));
         let entry = Clients::enter_any(&clients, &stream, address, &slot.connection);
-        slot.connection.clone().spawn(connection(server, tls, stream, entry, address, max_streams, slot));
+        slot.connection.clone().spawn(connection(handlers, tls, stream, entry, address, max_streams, slot));
     };
     loop {
         let next = async { Some((connections.socket().await?, listener.accept().await)) };
-        let Some(Some((socket, accepted))) = server.stopping.run_until_cancelled(next).await else { break };
+        let Some(Some((socket, accepted))) = handlers.server.stopping.run_until_cancelled(next).await else { break };
         match accepted {
             Ok((stream, address)) => start_connection(stream, address, socket),
             Err(error) => {
@@ -137,29 +141,35 @@ async fn accept_clients(
 /// Serves connections of this process to itself, also while it stops: requests in progress may depend on them.
 #[inline(never)]
 pub fn serve_in_process(
-    server: Arc<Server>,
+    handlers: Handlers,
     streams: Receiver<DuplexStream>,
     connections: Connections,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(accept_in_process(server, streams, connections))
+    Box::pin(accept_in_process(handlers, streams, connections))
 }
 
-async fn accept_in_process(server: Arc<Server>, mut streams: Receiver<DuplexStream>, connections: Connections) {
+async fn accept_in_process(handlers: Handlers, mut streams: Receiver<DuplexStream>, connections: Connections) {
     let permits = Arc::new(Semaphore::new(MAX_OWN_CONNECTIONS));
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     while let Some(stream) = streams.recv().await {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let slot = connections.enter(permit, address.ip(), false);
-        let peer = Arc::new(server.context.authenticator.in_process_peer(address));
+        let peer = Arc::new(handlers.server.context.authenticator.in_process_peer(address));
         let connection = slot.connection.clone();
         connection.leave_listener();
-        connection.spawn(serve_http1(server.clone(), peer, stream, slot, GracefulClose::new(server.stopping.clone())));
+        connection.spawn(serve_http1(
+            handlers.clone(),
+            peer,
+            stream,
+            slot,
+            GracefulClose::new(handlers.server.stopping.clone()),
+        ));
     }
 }
 
 /// Runs the TLS handshake and serves the connection. `entry` is its registration with a virtual IP, if it arrived through one.
 async fn connection(
-    server: Arc<Server>,
+    handlers: Handlers,
     tls: TlsAcceptor,
     stream: TcpStream,
     entry: Option<Entry>,
@@ -167,7 +177,7 @@ async fn connection(
     max_streams: u32,
     slot: Slot,
 ) {
-    let graceful_close = GracefulClose::new(server.context.dismissal.of_connection());
+    let graceful_close = GracefulClose::new(handlers.server.context.dismissal.of_connection());
     // Replicas probe the virtual IP with *checks*. A silent connection to it may be a check, so it isn't a handshake error.
     let mut is_client = entry.is_none();
     // The phases are boxed, so that a connection has the memory of only one of them.
@@ -179,12 +189,13 @@ async fn connection(
         Ok(Ok(None)) => return,
         Ok(Ok(Some(stream))) => {
             let session = stream.get_ref().1;
-            let peer = Arc::new(server.context.authenticator.peer(address, session.peer_certificates()));
+            let peer = Arc::new(handlers.server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
                 Some(b"h2") => {
-                    Box::pin(serve_http2(server, peer, Coalesced::new(stream), slot, max_streams, graceful_close)).await
+                    Box::pin(serve_http2(handlers, peer, Coalesced::new(stream), slot, max_streams, graceful_close))
+                        .await
                 }
-                _ => Box::pin(serve_http1(server, peer, stream, slot, graceful_close)).await,
+                _ => Box::pin(serve_http1(handlers, peer, stream, slot, graceful_close)).await,
             };
             if let Err(error) = served {
                 tracing::debug!(%address, %error, "a connection has failed");
@@ -257,7 +268,7 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for RequestExecutor {
 }
 
 async fn serve_http2(
-    server: Arc<Server>,
+    handlers: Handlers,
     peer: Arc<Peer>,
     stream: Coalesced<Tls>,
     slot: Slot,
@@ -279,10 +290,10 @@ async fn serve_http2(
         ConfirmedGoaway::reporting_pings(stream.clone(), client.traffic().clone())
             .limiting(HeaderBlocks::new(client.header_budget().clone())),
     );
-    let handler = service(server.clone(), peer, client.clone());
+    let handler = service(handlers.clone(), peer, client.clone());
     let handler = service_fn(|request| {
         // As in kube-apiserver, any request counts. Those in progress continue, including watches.
-        if server.goaway_chance > 0.0 && rand::random_bool(server.goaway_chance) {
+        if handlers.server.goaway_chance > 0.0 && rand::random_bool(handlers.server.goaway_chance) {
             graceful_close.token.cancel();
         }
         handler(request)
@@ -313,7 +324,7 @@ async fn serve_http2(
         _ = stream.send() => return Ok(()),
         () = has_left => return Ok(()),
     }
-    Box::pin(server.stopping.run_until_cancelled(linger(stream.clone(), client))).await;
+    Box::pin(handlers.server.stopping.run_until_cancelled(linger(stream.clone(), client))).await;
     Ok(())
 }
 
@@ -338,7 +349,7 @@ async fn until_idle(client: &Connection) {
 }
 
 async fn serve_http1(
-    server: Arc<Server>,
+    handlers: Handlers,
     peer: Arc<Peer>,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     slot: Slot,
@@ -350,7 +361,7 @@ async fn serve_http1(
     // Scripts search responses for headers as Go spells them, such as `Audit-Id`.
     builder.max_buf_size(HYPER_HEAD_BYTES).max_headers(HYPER_HEADERS).title_case_headers(true);
     let client = slot.connection.clone();
-    let handler = service(server, peer, client.clone());
+    let handler = service(handlers, peer, client.clone());
     let tickets = Tickets::default();
     let closing_handler = service_fn(|mut request| {
         tickets.redeem(&mut request);
@@ -411,18 +422,18 @@ impl GracefulClose {
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Tracked>, std::convert::Infallible>> + Send>>;
 
 fn service(
-    server: Arc<Server>,
+    handlers: Handlers,
     peer: Arc<Peer>,
     client: Arc<Connection>,
 ) -> impl Fn(Request<Incoming>) -> ResponseFuture {
     move |mut request| {
         let header_claim = large_headers::admit(client.header_budget(), &mut request);
-        let server = server.clone();
+        let handlers = handlers.clone();
         let peer = peer.clone();
         let in_flight = client.begin(health::is_check(request.uri().path()));
         Box::pin(async move {
             in_flight.connection().follow().await;
-            let (response, sending, tracker) = handle_tracked(server, peer, in_flight.connection(), request).await;
+            let (response, sending, tracker) = handle_tracked(handlers, peer, in_flight.connection(), request).await;
             Ok(response.map(|body| Tracked { body: Outgoing::new(body, in_flight, sending), tracker, header_claim }))
         })
     }

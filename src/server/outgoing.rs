@@ -13,7 +13,7 @@ use kontiki_limits::memory::Kind;
 use kontiki_limits::usage::Claim;
 
 use crate::metrics::{METRICS, Sending};
-use crate::top::Tracker;
+use crate::operations::Tracker;
 use kontiki_resources::respond::{Body, BoxError};
 
 /// The maximum size of a chunk in bytes. Data that the client doesn't read yet stays in the shared buffer.

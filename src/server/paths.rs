@@ -1,8 +1,7 @@
-//! Endpoints that are not resources: health, version, metrics, discovery, OpenAPI, and the status of replicas.
+//! Endpoints that are not resources: health, version, metrics, discovery and OpenAPI.
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
@@ -10,23 +9,16 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use kontiki_api::discovery::documents;
 use kontiki_api::error::{ApiError, Details, Result};
-use kontiki_api::time::unix_now;
-pub use kontiki_base::protocol::STATUS;
 use kontiki_base::request::{Query, RequestInfo};
 use kontiki_limits::compute;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::diagnostics::{self, DIAGNOSTICS};
 use super::handle::plain;
-use super::history::{self, HISTORY, HISTORY_SECRETS, USAGE};
-use super::keys::{revocations, rotation};
-use super::members::{self, LEADER, MEMBERS, TOKENS};
-use super::release::{self, RELEASE, WAY_BACK, report};
-use super::{discovery, health, openapi, settings, status, top};
+use super::{discovery, health, openapi};
 use crate::Server;
-use crate::members::{AUTHORITY, JOIN};
 use crate::metrics::state::{State, timing_metrics};
+use crate::operations::{Operations, PREFIX};
 use crate::zpages::{FLAGZ, Pages, STATUSZ};
 use kontiki_resources::respond::{Body, abortable, accepts_gzip, streamed};
 use kontiki_resources::settings::Settings;
@@ -42,17 +34,13 @@ const KEY_SET_TYPE: &str = "application/jwk-set+json";
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The results of the health checks, from which users compute the availability.
 const SLIS: &str = "/metrics/slis";
-/// The endpoint of `kontiki snapshot save`. The response contains all objects, including secrets.
-pub const SNAPSHOT: &str = "/kontiki/snapshot";
-pub(super) const SNAPSHOT_TYPE: &str = "application/octet-stream";
 /// The queues and requests of priority and fairness, as in kube-apiserver.
 const DEBUG_FAIRNESS: &str = "/debug/api_priority_and_fairness/";
-/// The time that a snapshot waits for a quorum.
-const SNAPSHOT_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers a request, or returns `None` if the path doesn't exist.
 pub async fn answer(
     server: &Arc<Server>,
+    operations: &Arc<dyn Operations>,
     head: &Parts,
     info: &RequestInfo,
     query: &Query,
@@ -85,60 +73,31 @@ pub async fn answer(
         let page = server.fairness.debug_page(name, !query.text("includeRequestDetails").is_empty());
         return Ok(page.map(|text| plain(StatusCode::OK, text)));
     }
-    let answer: Page = match path {
-        "/" => index,
+    match path {
+        "/" => {
+            only_get(head)?;
+            Ok(Some(index(server, &**operations)))
+        }
         "/metrics" => {
             only_get(head)?;
             // As in kube-apiserver, the size doesn't matter for compression.
-            return Ok(Some(streamed(METRICS_TYPE, metrics(server), accepts_gzip(&head.headers))));
+            Ok(Some(streamed(METRICS_TYPE, metrics(server, &**operations), accepts_gzip(&head.headers))))
         }
-        _ if pages(server).is_disabled(path) => return Ok(None),
-        STATUSZ => return pages(server).statusz(query, &head.headers).map(Some),
-        FLAGZ => return pages(server).flagz(query, &head.headers).map(Some),
+        _ if pages(server).is_disabled(path) => Ok(None),
+        STATUSZ => pages(server).statusz(query, &head.headers).map(Some),
+        FLAGZ => pages(server).flagz(query, &head.headers).map(Some),
         SLIS => {
             only_get(head)?;
             let live = obstacle(server, "/livez").await;
             let ready = obstacle(server, "/readyz").await;
-            return Ok(Some(with_type(METRICS_TYPE, server.health.slis(live, ready).into())));
+            Ok(Some(with_type(METRICS_TYPE, server.health.slis(live, ready).into())))
         }
-        STATUS => {
-            only_get(head)?;
-            let run_checks = query.text(status::CHECK) == "true";
-            let delayed = async { if run_checks { Some(top::delayed_requests(server).await) } else { None } };
-            let (mut response, delayed) = tokio::join!(status::answer(server, run_checks), delayed);
-            if let Some(delayed) = delayed {
-                response["requests"] = serde_json::json!(delayed);
-            }
-            if query.text(status::workloads::NOTES) == "true" {
-                response[status::workloads::NOTES] = serde_json::json!(status::workloads::notes(server).await);
-            }
-            return Ok(Some(pretty(&response)));
-        }
-        top::report::PATH => {
-            only_get(head)?;
-            return Ok(Some(pretty(&serde_json::json!(top::answer(server, query).await?))));
-        }
-        SNAPSHOT => {
-            only_get(head)?;
-            return snapshot(server, query).await.map(Some);
-        }
-        RELEASE | WAY_BACK => return release::answer(&server.context, head, path, query).await.map(Some),
-        _ if path == USAGE || path.starts_with(HISTORY) => return history::answer(server, head, path, query).await,
-        crate::unreadable::PATH => return crate::unreadable::answer(server, head, query).await.map(Some),
-        revocations::PATH => return revocations::answer(server, head, query).await.map(Some),
-        _ if path.starts_with(rotation::PATH) => {
-            return rotation::answer(server, head, &path[rotation::PATH.len()..], query).await;
-        }
-        _ if path.starts_with(DIAGNOSTICS) => {
-            only_get(head)?;
-            return diagnostics::answer(server, &path[DIAGNOSTICS.len()..]).await.map(Some);
-        }
-        _ if path.starts_with("/kontiki/") => return members::answer(server, head, path, query).await,
+        _ if path.starts_with(PREFIX) => operations.clone().answer(head, path, query).await,
         _ if path.starts_with("/openapi/") => {
             only_get(head)?;
-            return openapi::answer(server, path, query, &head.headers).await;
+            openapi::answer(server, path, query, &head.headers).await
         }
-        _ if !path.starts_with("/api") => return Ok(None),
+        _ if !path.starts_with("/api") => Ok(None),
         _ => {
             // With thousands of custom types, encoding and compressing takes long.
             let server = server.clone();
@@ -146,16 +105,14 @@ pub async fn answer(
             let query = query.clone();
             let method = head.method.clone();
             let headers = head.headers.clone();
-            return compute::run(move || discovery::answer(&server, &path, &query, &method, &headers)).await;
+            compute::run(move || discovery::answer(&server, &path, &query, &method, &headers)).await
         }
-    };
-    only_get(head)?;
-    Ok(Some(answer(server)))
+    }
 }
 
 /// Whether the response needs much memory, so that the request should wait under memory pressure.
 pub(super) fn is_costly(path: &str) -> bool {
-    path == "/metrics" || path.starts_with("/openapi/") || path.starts_with(HISTORY)
+    path == "/metrics" || path.starts_with("/openapi/")
 }
 
 fn pages(server: &Server) -> Pages {
@@ -177,7 +134,8 @@ fn require_acceptable(head: &Parts, served: &str) -> Result<()> {
     Err(ApiError::new(406, "NotAcceptable", message).with_details(Details::default()))
 }
 
-fn only_get(head: &Parts) -> Result<()> {
+/// Rejects all methods except GET and HEAD.
+pub fn only_get(head: &Parts) -> Result<()> {
     match head.method {
         Method::GET | Method::HEAD => Ok(()),
         _ => Err(ApiError::method_not_allowed()),
@@ -202,38 +160,16 @@ pub async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
 }
 
 /// Lists the paths that are known in advance.
-fn index(server: &Server) -> Response<Body> {
+fn index(server: &Server, operations: &dyn Operations) -> Response<Body> {
     let checks: Vec<String> = crate::health::paths().collect();
-    let others = [
-        ISSUER,
-        FLAGZ,
-        "/metrics",
-        SLIS,
-        "/openapi/v2",
-        "/openapi/v3",
-        "/openapi/v3/",
-        KEY_SET,
-        STATUSZ,
-        "/version",
-        AUTHORITY,
-        super::faults::FAULTS,
-        HISTORY,
-        HISTORY_SECRETS,
-        JOIN,
-        LEADER,
-        MEMBERS,
-        RELEASE,
-        revocations::PATH,
-        rotation::PATH,
-        kontiki_base::setup::SETTINGS_PATH,
-        SNAPSHOT,
-        STATUS,
-        TOKENS,
-        top::report::PATH,
-        USAGE,
-    ];
     let others =
-        others.into_iter().filter(|path| !pages(server).is_disabled(path)).chain(checks.iter().map(String::as_str));
+        [ISSUER, FLAGZ, "/metrics", SLIS, "/openapi/v2", "/openapi/v3", "/openapi/v3/", KEY_SET, STATUSZ, "/version"];
+    let others = others
+        .iter()
+        .chain(operations.paths())
+        .copied()
+        .filter(|path| !pages(server).is_disabled(path))
+        .chain(checks.iter().map(String::as_str));
     pretty(&documents::root_paths(&server.aggregator.catalog(), others))
 }
 
@@ -263,7 +199,7 @@ fn cacheable(content_type: &'static str, document: &Value, max_age: u64) -> Resp
 }
 
 /// The text of `/metrics`, in chunks of whole lines.
-pub fn metrics(server: &Server) -> impl Iterator<Item = String> + Send + use<> {
+pub fn metrics(server: &Server, operations: &dyn Operations) -> impl Iterator<Item = String> + Send + use<> {
     let store = server.context.replica.store();
     let mut stats = store.stats();
     let log = server.context.replica.log_stats();
@@ -281,34 +217,12 @@ pub fn metrics(server: &Server) -> impl Iterator<Item = String> + Send + use<> {
     let _ = state.write(&mut text);
     let _ = timing_metrics(&mut text, &server.context.replica);
     let _ = server.fairness.write_metrics(&mut text);
-    let _ = settings::write_metrics(&server.context.replica, &mut text);
-    let _ = report::write_metrics(&server.context, &mut text);
-    let _ = status::write_metrics(server, &mut text);
-    let _ = settings::write_gates(server.context.gates(), &mut text);
+    let _ = operations.write_metrics(&mut text);
     kontiki_base::metrics::allowed::restrict(registered.chain([text]))
 }
 
-/// All objects at one revision, in the format of a snapshot file. By default the snapshot contains every acknowledged
-/// write; with `resourceVersion=0` it contains the local state of this replica. An interrupted response lacks the end
-/// marker, so the client detects it.
-async fn snapshot(server: &Server, query: &Query) -> Result<Response<Body>> {
-    if let Some(why) = server.divergence() {
-        return Err(ApiError::unavailable(why));
-    }
-    if query.text("resourceVersion") != "0" {
-        kontiki_store::fresh_view(&server.context.replica, Instant::now() + SNAPSHOT_QUORUM_TIMEOUT).await?;
-    }
-    let archive = server.context.replica.archive(unix_now(), kontiki_api::version::OWN);
-    Ok(download(SNAPSHOT_TYPE, snapshot_chunks(archive)))
-}
-
-fn snapshot_chunks(mut archive: kontiki_storage::Archive) -> impl Iterator<Item = Result<Vec<u8>>> + Send {
-    let failure = |error| ApiError::internal(format!("failed to write a snapshot: {error}"));
-    std::iter::from_fn(move || archive.next_piece().map_err(failure).transpose())
-}
-
 /// A response whose pieces are made as the client reads them.
-pub(super) fn download(
+pub fn download(
     content_type: &'static str,
     pieces: impl Iterator<Item = Result<Vec<u8>>> + Send + 'static,
 ) -> Response<Body> {
@@ -318,11 +232,11 @@ pub(super) fn download(
 }
 
 /// Indented JSON in the format of Go's `json.MarshalIndent`.
-pub(super) fn pretty(value: &Value) -> Response<Body> {
+pub fn pretty(value: &Value) -> Response<Body> {
     with_type("application/json", kontiki_api::codec::to_pretty(value).into())
 }
 
-pub(super) fn with_type(content_type: &'static str, bytes: Bytes) -> Response<Body> {
+pub fn with_type(content_type: &'static str, bytes: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::full(bytes));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response

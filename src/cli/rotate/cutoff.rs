@@ -5,9 +5,9 @@ use std::io::{self, IsTerminal};
 
 use kontiki_auth::holders::records::DELETED_NODES;
 use kontiki_console::terminal::{confirm, inline};
+use kontiki_operations::keys::checklist::{Cutoff, Item};
+use kontiki_operations::keys::rotation::Shown;
 use kontiki_pki::rotation::{Phase, Rotation};
-use kontiki_server::keys::checklist::{Cutoff, Item};
-use kontiki_server::keys::rotation::Shown;
 
 use super::CutoffFlags;
 use super::output::{deleted_nodes, entry, shortened};

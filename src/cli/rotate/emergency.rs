@@ -8,10 +8,10 @@ use http::{Method, StatusCode};
 use kontiki_console::connection::{Cluster, Request, status_code};
 use kontiki_console::table;
 use kontiki_console::terminal::{confirm, inline};
+use kontiki_operations::keys::authenticators::{Exposure, TokenFile};
+use kontiki_operations::keys::rotation::{PATH, Shown, ShownMember};
 use kontiki_pki::inventory::first_id;
 use kontiki_pki::kubeconfig::Kubeconfig;
-use kontiki_server::keys::authenticators::{Exposure, TokenFile};
-use kontiki_server::keys::rotation::{PATH, Shown, ShownMember};
 
 use super::{fetch_brief, print_after, step_path, wait_until_settled};
 use crate::revoke::{ClientFlags, request};

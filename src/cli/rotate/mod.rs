@@ -1,6 +1,6 @@
 //! `kontiki rotate`: replaces the cluster's keys while it runs, as planned or in an emergency.
 //!
-//! The server does the work, in `kontiki_server::keys::rotation`. This command posts a step, and polls the rotation status
+//! The server does the work, in `kontiki_operations::keys::rotation`. This command posts a step, and polls the rotation status
 //! ([`Shown`]) until the members have *followed*, that is, applied the step. A *holder* is a member or client that a key's next
 //! phase waits for. A *waiver* stops waiting for a holder.
 
@@ -23,7 +23,7 @@ use self::emergency::Emergency;
 pub(crate) use self::output::reminder;
 use super::revoke::{ClientFlags, Parameters, request, with_query};
 use kontiki_console::connection::{Cluster, Request};
-use kontiki_server::keys::rotation::{PATH, STALL_TIMEOUT, Shown, ShownKey, ShownMember};
+use kontiki_operations::keys::rotation::{PATH, STALL_TIMEOUT, Shown, ShownKey, ShownMember};
 
 /// How long to wait for the reachable members to follow a step. It includes time to generate keys again.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use kontiki_auth::holders::records::DELETED_NODES;
 use kontiki_console::table;
 use kontiki_console::terminal::inline;
+use kontiki_operations::keys::checklist::{Command, Item, State};
+use kontiki_operations::keys::rotation::{Shown, ShownKey, ShownMember};
 use kontiki_pki::rotation::Phase;
-use kontiki_server::keys::checklist::{Command, Item, State};
-use kontiki_server::keys::rotation::{Shown, ShownKey, ShownMember};
 
 /// The maximum length of each list in the text output.
 const MAX_LINES: usize = 50;

@@ -17,7 +17,7 @@ use kontiki_console::block_on;
 use kontiki_console::connection::{ConnectionFlags, Request};
 use kontiki_console::moment::moment;
 use kontiki_console::output::OutputFlag;
-use kontiki_server::paths::SNAPSHOT;
+use kontiki_operations::snapshot::SNAPSHOT;
 use kontiki_storage::{SnapshotHeader, check_archive};
 use kontiki_undo::history::archive::Archive;
 use tokio::time::timeout;

@@ -7,12 +7,12 @@ use kontiki_raft::Role;
 use serde::Deserialize;
 use serde_json::Value;
 
-use kontiki_server::status::finding::{
+use kontiki_operations::status::finding::{
     CREDENTIALS_DIFFER, EARLIER_RELEASE, Finding, NO_LISTENER, NO_NEW_CONNECTION, SILENT, STATES_DIFFER, UNTRIED,
 };
-use kontiki_server::status::off_site::OffSite;
-use kontiki_server::status::reports::AUTHORITY;
-use kontiki_server::status::summary::Summary;
+use kontiki_operations::status::off_site::OffSite;
+use kontiki_operations::status::reports::AUTHORITY;
+use kontiki_operations::status::summary::Summary;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

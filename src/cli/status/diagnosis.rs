@@ -9,8 +9,8 @@
 use std::fmt;
 
 use kontiki_console::terminal::inline;
-use kontiki_server::settings::BACKUP;
-use kontiki_server::status::finding::*;
+use kontiki_operations::settings::BACKUP;
+use kontiki_operations::status::finding::*;
 
 use super::answer::{Member, Status};
 use super::tolerance::Tolerance;

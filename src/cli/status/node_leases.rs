@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use kontiki_api::object::Fields;
 use kontiki_console::connection::{Cluster, Request};
-use kontiki_server::status::workloads::{MAX_RENEWAL_INTERVAL, abbreviate};
+use kontiki_operations::status::workloads::{MAX_RENEWAL_INTERVAL, abbreviate};
 use serde_json::Value;
 
 const NODES: &str = "/api/v1/nodes";

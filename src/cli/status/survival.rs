@@ -10,8 +10,8 @@ use super::answer::{Restore, Status};
 use super::diagnosis::{Diagnosis, printed_message};
 use super::tolerance::Tolerance;
 use kontiki_console::terminal::inline;
-use kontiki_server::status::finding::{Question, Severity, label};
-use kontiki_server::status::off_site::Placement;
+use kontiki_operations::status::finding::{Question, Severity, label};
+use kontiki_operations::status::off_site::Placement;
 
 /// A reason that quotes a finding is truncated to this length. The finding, printed above the answers, has the full text.
 const MAX_REASON_CHARS: usize = 70;
@@ -138,7 +138,7 @@ mod tests {
 
     use super::Verdict::{No, Unknown, Yes};
     use super::*;
-    use kontiki_server::status::finding::{BEHIND, SILENT, WOULD_NOT_START};
+    use kontiki_operations::status::finding::{BEHIND, SILENT, WOULD_NOT_START};
 
     /// The verdicts for three voters, and whether `--check` passes.
     fn verdicts(change: impl FnOnce(&mut Value)) -> (Vec<Verdict>, bool) {

@@ -1,7 +1,7 @@
 //! Whether a cluster tolerates the failure of another replica, and what to do if it doesn't.
 
+use kontiki_operations::status::finding::{Question, Severity};
 use kontiki_raft::Role;
-use kontiki_server::status::finding::{Question, Severity};
 use serde::Serialize;
 
 use super::answer::{Member, Status};

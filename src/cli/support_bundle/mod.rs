@@ -1,7 +1,7 @@
 //! `kontiki support-bundle`: one archive that describes the cluster, to attach to a bug report.
 //!
 //! `collect` asks the members, and `archive` writes the result. Members redact their own diagnostics. This command applies the
-//! same rules (`kontiki_server::diagnostics::redact`) to everything else, including its own error messages.
+//! same rules (`kontiki_operations::diagnostics::redact`) to everything else, including its own error messages.
 
 mod archive;
 mod collect;

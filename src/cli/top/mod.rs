@@ -21,7 +21,7 @@ use http::StatusCode;
 use kontiki_arguments::duration::{self, DurationError};
 use kontiki_console::connection::{Cluster, ConnectionFlags, Member, Request, status_code};
 use kontiki_console::output::OutputFlag;
-use kontiki_server::top::report::{ClusterActivity, MAX_WINDOW, PATH, SECONDS};
+use kontiki_operations::top::report::{ClusterActivity, MAX_WINDOW, PATH, SECONDS};
 
 use self::report::Measure;
 pub use self::report::Report;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use kontiki_api::object::Fields;
-use kontiki_server::status::finding::{AT_LIMIT, Finding, MEMORY_SHORT, NEAR_LIMIT};
-use kontiki_server::top::report::{
+use kontiki_operations::status::finding::{AT_LIMIT, Finding, MEMORY_SHORT, NEAR_LIMIT};
+use kontiki_operations::top::report::{
     ClientActivity, ClusterActivity, HotObject, MissingReplica, ReplicaActivity, SlowStep, Usage,
 };
 use serde::{Deserialize, Serialize};

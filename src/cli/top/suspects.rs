@@ -2,7 +2,7 @@
 //!
 //! Some client is always the heaviest, so every rule has a floor that a quiet cluster stays below. docs/operations/slow.md lists the floors.
 
-use kontiki_server::top::report::{ClientActivity, HotObject, SlowStep};
+use kontiki_operations::top::report::{ClientActivity, HotObject, SlowStep};
 use serde::Serialize;
 
 use super::report::{Measure, MemberRow, Report, average_seconds, conflict_rate};

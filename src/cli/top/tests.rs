@@ -51,7 +51,7 @@ fn client_that_is_heavy_only_in_sum_is_a_suspect() {
 
 #[test]
 fn memory_shortage_stands_out_for_current_and_older_replicas() {
-    use kontiki_server::status::finding::NEAR_LIMIT;
+    use kontiki_operations::status::finding::NEAR_LIMIT;
 
     let status = json!({"findings": [NEAR_LIMIT.at("n1", "n1 uses 60 MiB"), NEAR_LIMIT.at("n2", "n2 uses 61 MiB")]});
     let report = Report::new(activity(&[json!({"memoryShortage": "uses 70 MiB"}), json!({})]), &status);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use kontiki_server::top::report::{Client, HotObject, Usage};
+use kontiki_operations::top::report::{Client, HotObject, Usage};
 
 use super::report::{Measure, Report, average_seconds, conflict_rate};
 use super::table::{Table, paragraph};

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_auth::authenticate::OwnAuthorities;
+use kontiki_operations::settings::Values;
 use kontiki_pki::{ClusterPki, Pair, ReplicaPki};
 use kontiki_raft::{Invitation, PeerTls};
 use kontiki_replica::{Notes, join, loops, pki};
-use kontiki_server::settings::Values;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::config::Config;

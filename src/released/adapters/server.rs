@@ -8,13 +8,14 @@ use kontiki_audit::Audit;
 use kontiki_auth::holders::Site;
 use kontiki_auth::impersonate;
 use kontiki_base::request::Query;
+use kontiki_operations::history;
 use kontiki_resources::Context;
 use kontiki_server::aggregator::Aggregator;
 use kontiki_server::config::Fault;
 use kontiki_server::fairness::Fairness;
 use kontiki_server::health::PlainResponse;
 use kontiki_server::zpages::Pages;
-use kontiki_server::{browsers, history, tls};
+use kontiki_server::{browsers, tls};
 use kontiki_storage::{Transaction, View};
 use tokio_util::sync::CancellationToken;
 
@@ -62,35 +63,40 @@ impl Server {
     }
 
     /// The server that does the work. It is created on first use.
-    pub(crate) fn internal(&self) -> &Arc<kontiki_server::Server> {
+    pub(crate) fn internal(&self) -> &Arc<kontiki_operations::Server> {
         self.health.server.get_or_init(|| Arc::new(self.to_internal()))
     }
 
-    fn to_internal(&self) -> kontiki_server::Server {
+    fn to_internal(&self) -> kontiki_operations::Server {
         let gates = self.context.gates();
-        kontiki_server::Server {
+        let api = Arc::new(kontiki_server::Server {
             context: self.context.clone(),
             aggregator: self.aggregator.clone(),
             openapi: OpenApi::with_caches(gates, self.context.memory_limit.openapi()),
             making_openapi: Default::default(),
             address: self.address.clone(),
-            shared_pki: self.shared_pki.clone(),
-            joining: Default::default(),
-            allowed_faults: self.allowed_faults.clone(),
             impersonation: impersonate::Remembered::new(gates),
             health: self.health.lifecycle.clone(),
-            status: Default::default(),
-            top: Default::default(),
-            keys: Default::default(),
+            streams: Default::default(),
             data_keys: None,
             pages: self.pages.clone(),
             audit: self.audit.clone(),
-            archive: self.archive.clone(),
             fairness: self.fairness.clone(),
             goaway_chance: self.goaway_chance,
             browser_headers: self.browser_headers.clone(),
             certificate: self.certificate.clone(),
             stopping: self.stopping.clone(),
+        });
+        kontiki_operations::Server {
+            api,
+            join_url: format!("https://{}", self.address),
+            shared_pki: self.shared_pki.clone(),
+            joining: Default::default(),
+            allowed_faults: self.allowed_faults.clone(),
+            status: Default::default(),
+            top: Default::default(),
+            keys: Default::default(),
+            archive: self.archive.clone(),
         }
     }
 }
@@ -118,7 +124,7 @@ impl Site for Server {
 pub struct Health {
     lifecycle: Arc<kontiki_server::health::Health>,
     /// The result of [`Server::internal`]. It is kept here because `Server` can't gain a private field.
-    server: OnceLock<Arc<kontiki_server::Server>>,
+    server: OnceLock<Arc<kontiki_operations::Server>>,
 }
 
 impl Health {

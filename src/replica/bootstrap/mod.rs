@@ -24,7 +24,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use kontiki_server::Server;
+use kontiki_operations::Server;
 use kontiki_server::config::FrontProxy;
 use kontiki_server::config::Settings;
 use reconcile::Verdict;

@@ -1,4 +1,4 @@
-//! Collects this member's part of a support bundle. See `kontiki_server::diagnostics`.
+//! Collects this member's part of a support bundle. See `kontiki_operations::diagnostics`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
+use kontiki_operations::diagnostics::redact::{self, Redactor};
+use kontiki_operations::diagnostics::{CertificateDates, Diagnostics, recent_log, redactor_for};
 use kontiki_raft::Replica;
 use kontiki_server::config::Config;
-use kontiki_server::diagnostics::redact::{self, Redactor};
-use kontiki_server::diagnostics::{CertificateDates, Diagnostics, log_level, recent_log, redactor_for};
+use kontiki_server::log_level;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
-use kontiki_server::status::reports::Freshness;
+use kontiki_operations::status::reports::Freshness;
 
 /// A result counts for this long after its check has begun, so the status knows of any damage within a minute.
 const LIFETIME: Duration = Duration::from_secs(55);
@@ -48,7 +48,7 @@ impl<T: Clone + Send + Sync + 'static> Evidence<T> {
             let run = move || {
                 let _running = running;
                 kontiki_base::stderr::mute_this_thread();
-                kontiki_server::diagnostics::recent_log::mute_this_thread();
+                kontiki_operations::diagnostics::recent_log::mute_this_thread();
                 if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
                     last.send_replace(Some((began, runtime.block_on(check()))));
                 }

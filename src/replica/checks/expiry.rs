@@ -17,9 +17,9 @@ use kontiki_pki::x509::Certificate;
 use super::baseline::files_of_flags;
 use crate::certificates::CHECK_INTERVAL;
 use crate::pki::certificates;
+use kontiki_operations::diagnostics::CertificateDates;
+use kontiki_operations::status::finding::{CLIENT_ENDS_SOON, CLIENT_REFUSED, ENDS_SOON, Finding, NOT_VALID};
 use kontiki_server::config::Config;
-use kontiki_server::diagnostics::CertificateDates;
-use kontiki_server::status::finding::{CLIENT_ENDS_SOON, CLIENT_REFUSED, ENDS_SOON, Finding, NOT_VALID};
 
 /// Slightly less than 60 days, so that the renewal gets two attempts before a certificate is reported.
 pub(super) const HORIZON_SECONDS: i64 = (RENEW_BEFORE.as_secs() - 2 * CHECK_INTERVAL.as_secs()) as i64;
@@ -93,7 +93,7 @@ pub(super) fn of_files(config: &Config, member: &str) -> Vec<Finding> {
     findings
 }
 
-/// The CAs that no longer sign. `kontiki_server::keys` reports their expiry for as long as somebody depends on them.
+/// The CAs that no longer sign. `kontiki_operations::keys` reports their expiry for as long as somebody depends on them.
 fn replaced_authorities(rotation: &Rotation) -> Vec<Certificate> {
     let slots = rotation.slots.values().filter(|slot| slot.phase != Phase::Trust);
     let replaced = slots.flat_map(|slot| slot.all().filter(|text| first_id(text) != first_id(&slot.new)));
@@ -161,7 +161,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
     use super::*;
-    use kontiki_server::status::finding::Severity;
+    use kontiki_operations::status::finding::Severity;
 
     #[test]
     fn file_is_judged_by_the_certificates_that_are_in_use() {

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::Checks;
 use crate::records;
+use kontiki_operations::status::finding::{FAILED, Finding};
 use kontiki_server::config::Config;
-use kontiki_server::status::finding::{FAILED, Finding};
 
 /// How long after a start the failure is reported. Every start within a week of the failure reports it again.
 const REPORT_TIME: Duration = Duration::from_secs(24 * 3600);

@@ -7,7 +7,7 @@ use kontiki_pki::dates::DAY;
 
 use super::Checks;
 use super::expiry::HORIZON_SECONDS;
-use kontiki_server::status::finding::{DISK_FILLS, Finding, Kind, MEMORY_FILLS};
+use kontiki_operations::status::finding::{DISK_FILLS, Finding, Kind, MEMORY_FILLS};
 
 const DAYS: usize = 7;
 

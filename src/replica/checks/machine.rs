@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 
+use kontiki_operations::status::off_site::Host;
 use kontiki_server::config::{Config, hostname};
-use kontiki_server::status::off_site::Host;
 
 /// The most interface addresses of each IP family in a report. With IPVS, a machine has the address of every Service.
 const MAX_ADDRESSES: usize = 512;

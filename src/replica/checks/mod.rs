@@ -1,4 +1,4 @@
-//! The checks that a member runs on itself. Their results form its report to the status (`kontiki_server::status`).
+//! The checks that a member runs on itself. Their results form its report to the status (`kontiki_operations::status`).
 //!
 //! `rehearsal` runs the checks of the next start and opens new connections, `baseline` notices what has changed since the last
 //! start, `expiry` reads the dates of certificates, and `growth` projects the use of the disk and the store. `machine` and
@@ -37,10 +37,10 @@ use self::evidence::Evidence;
 pub(super) use self::failure::record_failure;
 use self::growth::Growth;
 use self::rehearsal::Outcome;
-use kontiki_server::Server;
-use kontiki_server::status::finding::*;
-use kontiki_server::status::off_site::SiteReport;
-use kontiki_server::status::reports::Report;
+use kontiki_operations::Server;
+use kontiki_operations::status::finding::*;
+use kontiki_operations::status::off_site::SiteReport;
+use kontiki_operations::status::reports::Report;
 
 /// Only the most severe findings are reported. Hundreds of kubelet certificates may expire on the same day.
 const MAX_FINDINGS: usize = 100;
@@ -135,7 +135,7 @@ impl Checks {
             finding.message = finding.message.chars().take(MAX_MESSAGE_CHARS).collect();
         }
         self.onsets.lock().date(&mut findings);
-        let memory = self.server.as_deref().map(kontiki_server::memory::breakdown);
+        let memory = self.server.as_deref().map(|server| kontiki_server::memory::breakdown(&server.api));
         Report {
             findings,
             age: began.map(|began| began.elapsed().as_secs_f64()),

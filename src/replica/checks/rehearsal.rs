@@ -21,13 +21,13 @@ use crate::pki::{self, Pki};
 use crate::records::Notes;
 use crate::start::Prepared;
 use crate::{certificates, history, kubeadm, release, settings, witness};
+use kontiki_operations::Server;
+use kontiki_operations::settings::{Published, TOKEN_KEYS};
+use kontiki_operations::status::finding::{CHANGED, Finding, STATE_DAMAGED, WOULD_NOT_START, WOULD_REFUSE};
+use kontiki_operations::status::reports::{AUTHORITY, SIGNING_KEY};
 use kontiki_proxy::Backends;
-use kontiki_server::Server;
 use kontiki_server::browsers::BrowserHeaders;
 use kontiki_server::config::Config;
-use kontiki_server::settings::{Published, TOKEN_KEYS};
-use kontiki_server::status::finding::{CHANGED, Finding, STATE_DAMAGED, WOULD_NOT_START, WOULD_REFUSE};
-use kontiki_server::status::reports::{AUTHORITY, SIGNING_KEY};
 
 #[derive(Clone, Default)]
 pub(super) struct Outcome {

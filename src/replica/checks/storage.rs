@@ -1,14 +1,14 @@
 //! Identifies the storage behind this replica's backup location: memory, a local disk, or a server.
 //!
-//! `kontiki_server::status::off_site` compares the results of all members. The functions here block on the file system and on DNS.
+//! `kontiki_operations::status::off_site` compares the results of all members. The functions here block on the file system and on DNS.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use kontiki_backup::location::{Location, marker};
+use kontiki_operations::status::off_site::{Host, Medium, SiteReport, Storage};
 use kontiki_server::config::Config;
-use kontiki_server::status::off_site::{Host, Medium, SiteReport, Storage};
 
 use super::machine::{is_local_address, resolve, this_machine};
 use crate::mounts::Mount;

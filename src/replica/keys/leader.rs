@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::cleanup::Cleanup;
 use super::witness;
 use crate::loops::WRITE_TIMEOUT;
-use kontiki_server::Server;
-use kontiki_server::keys::{self, revocations, rotation};
+use kontiki_operations::Server;
+use kontiki_operations::keys::{self, revocations, rotation};
 
 /// New keys that no replica has saved for this long were lost with the process that made them.
 const LOST_AFTER: Duration = Duration::from_secs(10);

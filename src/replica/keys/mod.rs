@@ -1,4 +1,4 @@
-//! Applies key rotations and revocations on a replica (see `kontiki_server::keys` for the terms). To *follow* a rotation is to fetch
+//! Applies key rotations and revocations on a replica (see `kontiki_operations::keys` for the terms). To *follow* a rotation is to fetch
 //! its private keys from peers, write the files, reload them, and store a report.
 //!
 //! `leader` takes the automatic steps, `published` updates the ConfigMaps with CA bundles, and `witness` updates witnesses.
@@ -37,11 +37,12 @@ use self::leader::Leader;
 use super::certificates::Reloader;
 use super::checks::diagnostics::DiagnosticsCollector;
 use super::loops::{MAX_STALL, change_of};
+use kontiki_operations::Server;
+use kontiki_operations::keys::authenticators::Reporter;
+use kontiki_operations::keys::revocations::SIGNING_REQUESTS;
+use kontiki_operations::keys::{self, Call, REPORTS, holders};
 use kontiki_server::config::Config;
-use kontiki_server::keys::authenticators::Reporter;
-use kontiki_server::keys::revocations::SIGNING_REQUESTS;
-use kontiki_server::keys::{self, Call, REPORTS, holders, streams};
-use kontiki_server::{Server, paths};
+use kontiki_server::streams;
 
 /// Store changes wake the task. Polling covers everything else: leadership changes, returning members and reloaded files.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -95,8 +96,8 @@ impl Follower {
                 .map(|answer| answer.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| format!("{error:#}")))
                 .boxed()
         }));
-        let for_revocations = server.clone();
-        let for_watches = server.clone();
+        let for_revocations = server.api.clone();
+        let for_watches = server.api.clone();
         tasks::spawn_restarting("closes revoked streams", &server.stopping, move || {
             streams::follow_revocations(for_revocations.clone())
         });
@@ -379,7 +380,7 @@ async fn answer(server: Arc<Server>, diagnostics: Arc<DiagnosticsCollector>, req
             let in_force = async {
                 store.wait_for(revision).await;
                 server.context.authenticator.forget_tokens();
-                keys.streams.end_revoked(&store.view());
+                server.streams.end_revoked(&store.view());
                 while !revoked_files(&server).is_empty() {
                     sleep(BUSY_INTERVAL / 10).await;
                 }
@@ -392,7 +393,7 @@ async fn answer(server: Arc<Server>, diagnostics: Arc<DiagnosticsCollector>, req
         Call::Holders => serde_json::to_vec(&holders::seen(&server).await?),
         Call::Diagnostics => {
             let for_metrics = server.clone();
-            return diagnostics.collect(&server.context.replica, move || Ok(paths::metrics(&for_metrics))).await;
+            return diagnostics.collect(&server.context.replica, move || Ok(for_metrics.metrics())).await;
         }
         Call::Witness { .. } => return Err(anyhow!("this member is not a witness")),
     };

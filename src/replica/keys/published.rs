@@ -15,7 +15,7 @@ use kontiki_storage::{Transaction, View};
 use kontiki_store::{decode_stored, internal};
 use serde_json::Value;
 
-use kontiki_server::{Server, keys};
+use kontiki_operations::{Server, keys};
 
 const CA_FIELD: &str = "certificate-authority-data: ";
 

@@ -20,9 +20,9 @@ use tokio::task::spawn_blocking;
 
 use super::truncated_message;
 use crate::checks::diagnostics::DiagnosticsCollector;
-use kontiki_server::Server;
+use kontiki_operations::Server;
+use kontiki_operations::keys::{self, Call, REPORTS};
 use kontiki_server::config::Config;
-use kontiki_server::keys::{self, Call, REPORTS};
 
 /// A witness's response: its current certificate, and the public key for its next one if it needs one.
 type Answer = (String, Option<String>);

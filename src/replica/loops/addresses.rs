@@ -7,8 +7,8 @@ use kontiki_storage::{Condition, Revision, Transaction, View, Write};
 use tokio::time::Instant;
 
 use super::WRITE_TIMEOUT;
+use kontiki_operations::Server;
 use kontiki_resources::kinds::services;
-use kontiki_server::Server;
 
 /// Restores missing objects, unless no address has changed since the revision `checked`. Returns the checked revision.
 pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {

@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::{TICK, WRITE_TIMEOUT, change_of};
+use kontiki_operations::Server;
 use kontiki_resources::registry::DEFINITIONS;
 use kontiki_resources::selection::label_of;
-use kontiki_server::Server;
 use kontiki_server::aggregator::Schedule;
 use kontiki_server::aggregator::availability::{self, Condition};
 use kontiki_server::aggregator::services::{AUTOMANAGED, ApiService, Remote, TABLE};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kontiki_store::internal;
 use serde_json::json;
 
-use kontiki_server::Server;
+use kontiki_operations::Server;
 
 /// The time that a controller manager has to appear after the replica has become ready.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);

@@ -17,8 +17,8 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 
 use self::cleanup::Cleanup;
 use super::{TICK, WRITE_TIMEOUT, change_of};
+use kontiki_operations::Server;
 use kontiki_resources::registry::DEFINITIONS;
-use kontiki_server::Server;
 
 /// The minimum time between cleanup rounds while a CRD is terminating.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_millis(20);

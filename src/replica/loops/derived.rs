@@ -13,11 +13,11 @@ use kontiki_storage::{Key, Revision, View};
 use kontiki_store::decode_stored;
 
 use super::{TICK, change_of};
+use kontiki_operations::Server;
 use kontiki_resources as resources;
 use kontiki_resources::kinds::services::pools;
 use kontiki_resources::registry::DEFINITIONS;
 use kontiki_server as server;
-use kontiki_server::Server;
 use kontiki_server::aggregator::services::TABLE as API_SERVICES;
 use kontiki_server::fairness::objects::{FLOW_SCHEMAS, PRIORITY_LEVELS};
 

@@ -26,7 +26,7 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{TICK, WRITE_TIMEOUT};
-use kontiki_server::Server;
+use kontiki_operations::Server;
 
 const CANDIDATES: &str = "leasecandidates.coordination.k8s.io";
 const LEASES: &str = "leases.coordination.k8s.io";

@@ -20,9 +20,9 @@ use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
 use super::identity::{ADDRESS, Identity, LABEL};
-use kontiki_server::Server;
+use kontiki_operations::Server;
+use kontiki_operations::virtual_ip::LEASES;
 use kontiki_server::config::EndpointReconciler;
-use kontiki_server::virtual_ip::LEASES;
 use kontiki_virtual_ip::report::{Report, is_unreachable};
 
 const ENDPOINTS: &str = "endpoints/default/kubernetes";

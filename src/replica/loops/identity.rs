@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::{TICK, WRITE_TIMEOUT, endpoints};
-use kontiki_server::Server;
+use kontiki_operations::Server;
 use kontiki_server::config::hostname;
 use kontiki_virtual_ip::report::Reports;
 

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::WRITE_TIMEOUT;
-use kontiki_server::Server;
+use kontiki_operations::Server;
 
 /// The maximum number of queued Secrets. If the queue is full, the next use of a token queues it again.
 pub const MAX_WAITING: usize = 256;

@@ -27,9 +27,10 @@ pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use crate::bootstrap::{self, Scope};
+use kontiki_operations::{Server, status, top};
 use kontiki_resources::versions;
 use kontiki_server::config::Snapshots;
-use kontiki_server::{Server, aggregator, isolation, status, top};
+use kontiki_server::{aggregator, isolation};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A periodic task that has not begun a round for this long is overdue.
@@ -48,7 +49,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, "establishes custom resources", definitions::keep);
     keep_running(server, "checks flow schemas", flow_schemas::keep);
     keep_running(server, "checks API services", api_services::keep);
-    keep_running(server, "fetches the documents of API services", aggregator::follow);
+    keep_running(server, "fetches the documents of API services", |server| aggregator::follow(server.api.clone()));
     if server.context.gates().is_on(Gate::CoordinatedLeaderElection) {
         keep_running(server, "coordinates elections", elections::keep);
     }
@@ -65,7 +66,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
 
 /// Starts the tasks that must keep running even if this replica's state has diverged.
 pub(super) fn start_watching(server: &Arc<Server>) {
-    let for_isolation = server.clone();
+    let for_isolation = server.api.clone();
     let for_status = server.clone();
     let for_top = server.clone();
     tasks::spawn_restarting("guards against isolation", &server.stopping, move || {

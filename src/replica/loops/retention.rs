@@ -10,7 +10,7 @@ use kontiki_store::quota;
 use prometheus::IntGauge;
 use tokio::time::{Duration, Instant, sleep};
 
-use kontiki_server::Server;
+use kontiki_operations::Server;
 
 /// Watches and lists can use revisions up to this age, unless the history exceeds its size limit.
 const HISTORY_RETENTION: Duration = Duration::from_secs(300);

@@ -17,10 +17,9 @@ use tokio::time::Instant;
 
 use super::timeouts::Timeouts;
 use super::{Exchange, StepResult};
-use crate::history;
-use crate::keys::streams::Access;
-use crate::keys::{revocations, rotation};
 use crate::metrics::METRICS;
+use crate::operations::EndpointClass;
+use crate::streams::Access;
 
 impl Exchange {
     /// Verifies the credentials of the request, and removes them from its headers.
@@ -40,7 +39,7 @@ impl Exchange {
         METRICS.authentication.count(result, began.elapsed());
         if let Ok(credential) = &credential {
             METRICS.user(&credential.user.name);
-            self.tracker.set_user(&credential.user);
+            self.tracker.entry.set_user(&credential.user);
         }
         credential
     }
@@ -69,7 +68,7 @@ impl Exchange {
         let mut impersonation = None;
         if let Some((impersonated_user, constraint)) = checked? {
             user = Arc::new(impersonated_user);
-            self.tracker.set_user(&user);
+            self.tracker.entry.set_user(&user);
             trail.impersonates(&user, &constraint);
             trail.took("impersonation", began.elapsed());
             impersonation = original_headers.map(|headers| Box::new((user.clone(), headers)));
@@ -147,14 +146,12 @@ impl Exchange {
 
     /// What the authorizer is asked about.
     fn attributes<'a>(&'a self, user: &'a User) -> Attributes<'a> {
-        history::scoped(Attributes::of(user, &self.info), &self.info.path, &self.query)
+        self.operations.attributes(user, &self.info, &self.query)
     }
 
     /// Withholds the response if the credential is revoked. A lagging replica may have learned that only while it served the request.
     pub(super) fn check_not_revoked(&self, credential: &Credential) -> Result<()> {
-        // These endpoints check their caller, and may revoke the caller's own credential.
-        let is_exempt = || [revocations::PATH, rotation::PATH].iter().any(|path| self.info.path.starts_with(path));
-        if credential.is_revoked(&self.server.context.replica.store().view()) && !is_exempt() {
+        if credential.is_revoked(&self.server.context.replica.store().view()) && self.class != EndpointClass::Revoking {
             return Err(ApiError::unauthorized());
         }
         Ok(())

@@ -101,8 +101,7 @@ impl Exchange {
         let cancel = if is_relayed { self.server.stopping.child_token() } else { CancellationToken::new() };
         // Registered streams are canceled when their user loses access.
         let store = self.server.context.replica.store();
-        let access_guard =
-            self.server.keys.streams.open(store, self.access()?.clone(), self.info.clone(), cancel.clone());
+        let access_guard = self.server.streams.open(store, self.access()?.clone(), self.info.clone(), cancel.clone());
 
         let Context { watches, backends, .. } = &*self.server.context;
         let requests = if self.info.verb == Verb::Watch { watches } else { &backends.requests };

@@ -32,10 +32,9 @@ use super::telemetry::AUDIT_ID;
 use super::timeouts::Timeouts;
 use super::{Exchange, StepResult, Stop, already_read, is_long_running, take_body};
 use crate::aggregator::services::ApiService;
-use crate::diagnostics::log_level;
 use crate::metrics::METRICS;
-use crate::release::kubeadm;
-use crate::{fairness, paths, request_body, top, work};
+use crate::operations::EndpointClass;
+use crate::{fairness, log_level, paths, request_body, work};
 
 /// The maximum time that a request waits for a replica that has just started.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,9 +120,9 @@ impl Exchange {
         let needs_body = log_level::needs_body(&self.head.method, &self.info.path);
         let body = if needs_body { self.read_body(body).await? } else { Bytes::new() };
 
-        let _turn = self.wait_for_turn(&user, |_| paths::is_costly(&self.info.path), timeouts.queue_wait).await?;
-        // Operators need `kontiki top` most when the queues are full. Its endpoint has a limit of its own.
-        let needs_seat = self.info.path != top::report::PATH || !self.connection.has_room();
+        let is_costly = self.class == EndpointClass::Costly || paths::is_costly(&self.info.path);
+        let _turn = self.wait_for_turn(&user, |_| is_costly, timeouts.queue_wait).await?;
+        let needs_seat = self.class != EndpointClass::Urgent || !self.connection.has_room();
         let _seat = if needs_seat { self.wait_for_seats(&user, 1, timeouts.queue_wait).await? } else { None };
 
         if let Some(response) = log_level::answer(&self.head.method, &self.info.path, &body, &user) {
@@ -137,7 +136,8 @@ impl Exchange {
 
         self.head.extensions.insert(user);
         self.head.extensions.insert(self.access()?.credential.clone());
-        let response = Box::pin(paths::answer(&self.server, &self.head, &self.info, &self.query)).await?;
+        let response =
+            Box::pin(paths::answer(&self.server, &self.operations, &self.head, &self.info, &self.query)).await?;
         self.path_exists = response.is_some();
         Ok(response.unwrap_or_else(not_found))
     }
@@ -242,7 +242,7 @@ impl Exchange {
         let Some(resource) = resource else { return Ok(None) };
 
         if self.head.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"kubeadm/")) {
-            Box::pin(kubeadm::notify(context, user, &self.info, &mut self.warnings)).await?;
+            self.operations.notify_kubeadm(user, &self.info, &mut self.warnings).await?;
         }
         self.path_exists = true;
         self.is_custom = resource.custom().is_some();

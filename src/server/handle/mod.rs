@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use http::header::{CONNECTION, EXPECT, HeaderValue, USER_AGENT};
+use http::header::{CONNECTION, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Version};
 use http_body::Body as _;
@@ -42,41 +42,40 @@ use kontiki_resources::respond::Body;
 use tokio::time::Instant;
 
 use crate::fairness::{Rejected, Schema, Seat};
-use crate::keys::holders;
-use crate::keys::streams::Access;
 use crate::metrics::{METRICS, Sending};
+use crate::operations::{EndpointClass, Handlers, Operations, Tracker};
 use crate::outgoing::panicked;
-use crate::top::Tracker;
-use crate::{Server, members, metrics, request_body};
+use crate::streams::Access;
+use crate::{Server, metrics, request_body};
 use consistency::Inputs;
 pub(crate) use responses::plain;
 use timeouts::Timeouts;
 
 /// Answers a request. Every request is counted and logged, even if it panics.
 pub async fn handle(
-    server: Arc<Server>,
+    handlers: Handlers,
     peer: Arc<Peer>,
     connection: &Arc<Connection>,
     request: http::Request<Incoming>,
 ) -> (Response<Body>, Sending) {
-    let (response, sending, _) = handle_tracked(server, peer, connection, request).await;
+    let (response, sending, _) = handle_tracked(handlers, peer, connection, request).await;
     (response, sending)
 }
 
 /// Like [`handle`]. Also returns the tracker with which `kontiki top` follows the response body.
 pub(crate) async fn handle_tracked(
-    server: Arc<Server>,
+    handlers: Handlers,
     peer: Arc<Peer>,
     connection: &Arc<Connection>,
     request: http::Request<Incoming>,
 ) -> (Response<Body>, Sending, Tracker) {
     let (head, body) = request.into_parts();
-    let mut exchange = Exchange::new(server, &peer, connection.clone(), head);
+    let mut exchange = Exchange::new(handlers, &peer, connection.clone(), head);
     let mut tracker = exchange.tracker.clone();
 
     let mut responding = pin!(respond(&mut exchange, peer, body));
     let (response, sending) = poll_fn(|cx| tracker.meter.poll(|| responding.as_mut().poll(cx))).await;
-    tracker.set_status(response.status());
+    tracker.entry.set_status(response.status());
     (response, sending, tracker)
 }
 
@@ -91,7 +90,9 @@ async fn respond(exchange: &mut Exchange, peer: Arc<Peer>, body: Incoming) -> (R
         AssertUnwindSafe(exchange.answer(&peer, &mut body)).catch_unwind().await
     };
     exchange.authorization_seat = None;
-    holders::record_before_answer(&exchange.server, &peer, &exchange.info).await;
+    if let Some(work) = exchange.operations.clone().before_response(&exchange.info, &peer) {
+        work.await;
+    }
 
     let trail = match exchange.trail.take() {
         Some(trail) => trail,
@@ -127,10 +128,12 @@ async fn respond(exchange: &mut Exchange, peer: Arc<Peer>, body: Incoming) -> (R
 /// The state of a request that is being handled.
 struct Exchange {
     server: Arc<Server>,
+    operations: Arc<dyn Operations>,
     connection: Arc<Connection>,
     head: Parts,
     query: Query,
     info: Arc<RequestInfo>,
+    class: EndpointClass,
     /// The matching FlowSchema. `None` if priority and fairness doesn't apply to the request.
     schema: Option<Arc<Schema>>,
     /// The seat that the request took early, to call an authorization webhook.
@@ -193,7 +196,12 @@ impl From<Rejected> for Stop {
 type StepResult<T> = std::result::Result<T, Stop>;
 
 impl Exchange {
-    fn new(server: Arc<Server>, peer: &Peer, connection: Arc<Connection>, head: Parts) -> Exchange {
+    fn new(
+        Handlers { server, operations }: Handlers,
+        peer: &Peer,
+        connection: Arc<Connection>,
+        head: Parts,
+    ) -> Exchange {
         let started = Instant::now();
         let query = Query::of(&head);
         let mut info = RequestInfo::read(&head.method, head.uri.path(), &query);
@@ -204,14 +212,14 @@ impl Exchange {
         }
 
         let info = Arc::new(info);
-        let user_agent = head.headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
-        let is_dry_run = query.get("dryRun").is_some();
-        let tracker = server.top.ledger.track(info.clone(), user_agent, peer.address.ip(), is_dry_run);
+        let tracker = operations.track(&head, &info, &query, peer);
 
         Exchange {
             audit_id: telemetry::audit_id(&head.headers),
             verb: metrics::verb(&info, &head.headers),
+            class: operations.classify(&info.path),
             server,
+            operations,
             connection,
             head,
             query,
@@ -248,10 +256,9 @@ impl Exchange {
         crate::large_headers::check(&self.head)?;
         let timeouts =
             Timeouts::new(&self.info, &self.query, self.started, self.server.context.settings.request_timeout)?;
-        // A joining replica has no credentials yet. These endpoints check its join token themselves.
-        if members::is_for_joining(&self.info.path) {
+        if self.class == EndpointClass::Joining {
             self.path_exists = true;
-            let joining = Box::pin(members::joining(&self.server, &self.head, &self.info.path, take_body(body)?));
+            let joining = self.operations.clone().answer_joining(&self.head, &self.info.path, take_body(body)?);
             let answered = tokio::time::timeout_at(timeouts.request_deadline, joining).await;
             return answered.unwrap_or_else(|_| Err(ApiError::timeout("timed out adding the replica")));
         }
@@ -277,7 +284,7 @@ impl Exchange {
         if let Err(stop) = self.authorize(&user, &trail, &timeouts).await {
             return self.stopped(stop);
         }
-        self.server.status.controllers.note(&self.info, &user, &self.head.headers, peer.address);
+        self.operations.authorized(&self.head, &self.info, &user, peer);
 
         let response = self.dispatch_in_time(user, peer, body, &timeouts).await;
         self.check_not_revoked(&credential)?;

@@ -29,7 +29,7 @@ fn client_crates_do_not_depend_on_the_server() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for client in ["balancer", "console", "etcd", "undo"] {
         let manifest = read_to_string(src.join(client).join("Cargo.toml")).expect("a manifest");
-        for server in ["kontiki-replica", "kontiki-server"] {
+        for server in ["kontiki-operations", "kontiki-replica", "kontiki-server"] {
             assert!(!manifest.contains(server), "src/{client} depends on {server}");
         }
     }
@@ -108,10 +108,10 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/resources/kinds", "operations on single kinds"),
     ("src/resources/registry.rs", "APIService and CustomResourceDefinition define resources"),
     ("src/server/fairness", "flow schemas and priority levels"),
-    ("src/server/history/versions.rs", "the objects without which controllers delete another"),
-    ("src/server/keys/checklist/facts.rs", "the workloads whose pods need a restart"),
-    ("src/server/release", "the pods of workloads, and the subjects of roles"),
-    ("src/server/status/workloads", "which controllers replace the pods of a lost node"),
+    ("src/operations/history/versions.rs", "the objects without which controllers delete another"),
+    ("src/operations/keys/checklist/facts.rs", "the workloads whose pods need a restart"),
+    ("src/operations/release", "the pods of workloads, and the subjects of roles"),
+    ("src/operations/status/workloads", "which controllers replace the pods of a lost node"),
     ("src/undo", "the order of kinds, and what their controllers do"),
 ];
 

@@ -20,8 +20,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{WRITE_TIMEOUT, write};
+use kontiki_operations::Server;
 use kontiki_resources::versions::batches;
-use kontiki_server::Server;
 
 static EXAMINED: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(

@@ -1,6 +1,6 @@
 //! The redaction rules on their own: what stays readable, and that no random secret gets through in any context.
 
-use kontiki_server::diagnostics::redact::{Redactor, setting};
+use kontiki_operations::diagnostics::redact::{Redactor, setting};
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -1,0 +1,202 @@
+//! Runs on the *victim*, the replica that a fault order names. The victim checks that the cluster can tolerate the fault,
+//! injects it, and records the result in the order. Every fault ends by itself, without a second request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_api::error::ApiError;
+use kontiki_raft::{Replica, ReplicaStatus, Role};
+use kontiki_server::config::Fault;
+use kontiki_store::Proposer;
+use rustix::process::{Signal, getpid, kill_process};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::order::{self, Order, State, Stored};
+use super::{STORE_TIMEOUT, check_allowed, pause};
+use crate::Server;
+
+/// The time between the acceptance and the fault, in which the response leaves and is audited.
+const START_DELAY: Duration = Duration::from_secs(1);
+/// The time that buffered audit events have to be written before a crash.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A voter that lags by more committed entries than this doesn't count toward the quorum.
+const MAX_LAG_ENTRIES: u64 = 1000;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The status by which shells and container runtimes report SIGKILL.
+const EXIT_KILLED: i32 = 137;
+
+/// Carries out the orders for this replica. The replica must be up to date.
+pub async fn execute_orders(server: Arc<Server>) {
+    let replica = &server.context.replica;
+    let proposer = &server.context.proposer;
+    let view = replica.store().view();
+    let mut seen = view.revision();
+    // An order from before the start is never carried out. Usually it is the crash that caused the start.
+    if let Some(earlier) = Stored::read(&view).filter(|stored| stored.order.replica == replica.name()) {
+        match earlier.order.state {
+            State::Accepted => close(proposer, &earlier.order, State::Ended, None).await,
+            State::Requested => {
+                close(proposer, &earlier.order, State::Refused, Some(format!("{} is starting", replica.name()))).await;
+            }
+            _ => {}
+        }
+    }
+    drop(view);
+    loop {
+        let stored = order::changed(replica, seen).await;
+        seen = stored.revision;
+        if stored.order.state == State::Requested && stored.order.replica == replica.name() {
+            let (state, reason) = execute(&server, &stored).await;
+            let Order { id, fault, .. } = &stored.order;
+            let why = reason.as_deref();
+            tracing::warn!(id, %fault, ?state, reason = why, "a requested fault is over");
+            close(proposer, &stored.order, state, reason).await;
+        }
+    }
+}
+
+/// Returns the last state of the order, and the reason for it.
+async fn execute(server: &Server, requested: &Stored) -> (State, Option<String>) {
+    let replica = &server.context.replica;
+    let order = &requested.order;
+    let accept = async {
+        check_allowed(&server.allowed_faults, order.fault, replica.name())?;
+        check_cluster(replica, order).await?;
+        // The order may have been withdrawn or have expired.
+        let accepted = requested
+            .advance(&server.context.proposer, State::Accepted, None)
+            .await
+            .map_err(|error| error.to_string())?;
+        accepted.ok_or_else(|| "the fault request is no longer valid".to_owned())
+    };
+    if let Err(why) = accept.await {
+        return (State::Refused, Some(why));
+    }
+    let duration = order.duration();
+    tracing::warn!(id = order.id, fault = %order.fault, ?duration, "injecting a requested fault");
+    sleep(START_DELAY).await;
+    let result = match order.fault {
+        Fault::Transfer => replica.transfer_leadership().await.map_err(|error| error.to_string()),
+        Fault::Crash => crash(server).await,
+        Fault::Pause => pause::this_process(duration).await,
+        Fault::Isolate => {
+            replica.isolate(duration);
+            sleep(duration).await;
+            Ok(())
+        }
+    };
+    match result {
+        Ok(()) => (State::Ended, None),
+        Err(why) => (State::Failed, Some(why)),
+    }
+}
+
+async fn crash(server: &Server) -> ! {
+    // This replica may have the only record of who asked for the crash.
+    // Requests are still served, so the log must not be closed while a slow webhook is waited for.
+    let _ = timeout(AUDIT_TIMEOUT, server.audit.stop_webhook()).await;
+    let _ = timeout(AUDIT_TIMEOUT, server.audit.stop()).await;
+    kontiki_base::stderr::flush();
+    let _ = kill_process(getpid(), Signal::KILL);
+    // Process 1 can't kill itself.
+    std::process::exit(EXIT_KILLED)
+}
+
+/// Stores the order's final state, which allows the next fault. Retries, because an isolated replica must first reconnect.
+async fn close(proposer: &Proposer, order: &Order, state: State, reason: Option<String>) {
+    while try_to_close(proposer, order, state, reason.clone()).await.is_err() {
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn try_to_close(
+    proposer: &Proposer,
+    order: &Order,
+    state: State,
+    reason: Option<String>,
+) -> Result<(), ApiError> {
+    let latest = Stored::read(&kontiki_store::fresh_view(&proposer.replica, Instant::now() + STORE_TIMEOUT).await?);
+    match latest.filter(|stored| stored.order.id == order.id && stored.order.is_open()) {
+        Some(stored) => stored.advance(proposer, state, reason).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the victim is healthy and that the cluster keeps its quorum without it.
+pub async fn check_cluster(replica: &Replica, order: &Order) -> Result<(), String> {
+    // A witness counts for a quorum, but can't take over the leadership.
+    let voters = replica
+        .members()
+        .into_iter()
+        .filter(|info| info.voter && !(info.is_witness() && order.fault == Fault::Transfer));
+    let voters: Vec<String> = voters.map(|info| info.member.name).collect();
+    let own = replica.status();
+    let stranded = replica.stranded();
+    let statuses = replica.cluster_status().await.into_iter().flatten();
+    let problems = replica.problems();
+    let is_healthy = |status: &ReplicaStatus| {
+        matches!(status.role, Role::Leader | Role::Follower)
+            && !status.diverged
+            && problems.iter().all(|problem| problem.member != status.name)
+            && !stranded.contains(&status.name)
+            && status.leader.is_some()
+            && status.leader == own.leader
+            && status.last_log_index + MAX_LAG_ENTRIES >= own.committed_index
+    };
+    let healthy: Vec<String> = statuses.filter(is_healthy).map(|status| status.name).collect();
+    if order.fault == Fault::Transfer && own.leader.as_ref() != Some(&order.replica) {
+        return Err(format!("{} is not the leader", order.replica));
+    }
+    let explain = |refusal| problems.iter().fold(refusal, |text, problem| format!("{text}; {}", problem.text));
+    check_quorum(order.fault, &order.replica, &voters, &healthy).map_err(explain)
+}
+
+fn check_quorum(fault: Fault, victim: &str, voters: &[String], healthy: &[String]) -> Result<(), String> {
+    if !healthy.iter().any(|name| name == victim) {
+        return Err(format!("{victim} is not healthy; see `kontiki status`"));
+    }
+    let (remaining, unhealthy): (Vec<&str>, Vec<&str>) = voters
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != victim)
+        .partition(|name| healthy.iter().any(|healthy| healthy == name));
+    let quorum = voters.len() / 2 + 1;
+    match fault {
+        Fault::Transfer if remaining.is_empty() => Err("no other healthy voter can take over the leadership".into()),
+        Fault::Transfer => Ok(()),
+        _ if remaining.len() >= quorum => Ok(()),
+        _ => Err(format!(
+            "the fault would cost the quorum: it needs {quorum} of {} voters, and {} would be left without {victim}{}",
+            voters.len(),
+            remaining.len(),
+            if unhealthy.is_empty() { String::new() } else { format!(" (not healthy: {})", unhealthy.join(", ")) }
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quorum_must_remain_without_the_victim() {
+        let names = |letters: &str| letters.chars().map(String::from).collect::<Vec<_>>();
+        for (fault, voters, healthy, is_allowed) in [
+            (Fault::Crash, "a", "a", false),
+            (Fault::Crash, "ab", "ab", false),
+            (Fault::Crash, "abc", "abc", true),
+            (Fault::Pause, "abc", "ab", false),
+            (Fault::Isolate, "abcd", "abc", false),
+            (Fault::Crash, "abcde", "abcd", true),
+            (Fault::Crash, "abc", "bc", false),
+            // A learner neither counts nor is needed.
+            (Fault::Crash, "abc", "abx", false),
+            (Fault::Crash, "b", "ab", true),
+            (Fault::Transfer, "a", "a", false),
+            (Fault::Transfer, "abc", "ab", true),
+        ] {
+            let checked = check_quorum(fault, "a", &names(voters), &names(healthy));
+            assert_eq!(checked.is_ok(), is_allowed, "{fault} {voters} {healthy}: {checked:?}");
+        }
+    }
+}
