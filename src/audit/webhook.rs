@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kontiki_base::backoff::Backoff;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{CalloutError, Webhook};
+use kontiki_outgoing::causes;
 use kontiki_outgoing::egress::Egress;
 use kontiki_pki::kubeconfig::Kubeconfig;
 use tokio::time::sleep;
@@ -52,7 +53,8 @@ impl WebhookBackend {
             let outcome = self.post(&events[..count]).await;
             if let Err(error) = &outcome {
                 losses::record("webhook", count, format_args!("the audit webhook failed: {error}"));
-                tracing::error!(%error, lost = count, "audit events are lost: the audit webhook failed");
+                let cause = causes::of(&error.to_string());
+                tracing::error!(cause, %error, lost = count, "audit events are lost: the audit webhook failed");
             }
             events.drain(..count).for_each(|event| event.settle(outcome.is_ok()));
         }

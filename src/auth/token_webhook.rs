@@ -8,6 +8,7 @@ use kontiki_api::object::Fields;
 use kontiki_base::config::ConfigError;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::callouts::{ATTEMPTS, Webhook};
+use kontiki_outgoing::causes;
 use kontiki_outgoing::egress::Egress;
 use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
@@ -106,7 +107,8 @@ impl Server {
         match self.webhook.send_review(self.kind, format!("{review}\n").into(), TIMEOUT, ATTEMPTS, None).await {
             Ok(review) => self.read(&review["status"], audiences),
             Err(error) => {
-                tracing::warn!(%error, "failed to call the webhook for token authentication");
+                let cause = causes::of(&error.to_string());
+                tracing::warn!(cause, %error, "failed to call the webhook for token authentication");
                 Err(error.message.into())
             }
         }

@@ -16,6 +16,7 @@ use kontiki_base::metrics::{counters, histograms};
 use kontiki_base::traces::Trace;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::callouts::{ATTEMPTS, CalloutError, Webhook};
+use kontiki_outgoing::causes;
 use kontiki_outgoing::external::{Calls, Question};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 use serde_json::{Map, Value, json};
@@ -201,7 +202,8 @@ impl Authority {
         match answer {
             Ok(review) => opinion(&review["status"]),
             Err(error) => {
-                tracing::error!(authorizer = self.name, %error, "the authorization webhook failed");
+                let cause = causes::of(&error.to_string());
+                tracing::error!(authorizer = self.name, cause, %error, "the authorization webhook failed");
                 let denies = self.denies_on_failure || error.is_own_limit();
                 if !denies {
                     WEBHOOKS.failed_open.with_label_values(&labels).inc();

@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 use crate::callouts::{CalloutError, Callouts, Webhook};
 use crate::external::{Calls, Decided, Key, Question, Undecided};
+use crate::observed::{FailingWebhooks, conversion_key};
 
 /// Timeout of a conversion webhook, the same as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,6 +116,7 @@ pub struct Call {
     review_versions: Vec<Value>,
     version: Arc<Version>,
     trace: Option<Trace>,
+    failing: Arc<FailingWebhooks>,
 }
 
 impl Call {
@@ -126,6 +128,7 @@ impl Call {
             review_versions: configuration.list_at(&["conversionReviewVersions"]).to_vec(),
             version: version.clone(),
             trace: None,
+            failing: callouts.failing().clone(),
         }
     }
 
@@ -144,8 +147,13 @@ impl Call {
         let Some(first) = objects.first() else { return Ok(objects) };
         let (group, version) = split(first.text_at(&["apiVersion"]));
         let description = format!("conversion webhook for {group}/{version}, Kind={}", first.text_at(&["kind"]));
-        let name = format!("{}.{group}", first.text_at(&["kind"]));
-        let call_failed = |error: &CalloutError| conversion_error(format!("{description} failed: {error}"));
+        let name = conversion_key(first.text_at(&["kind"]), group);
+        let logged = |error: ApiError| {
+            let cause = crate::causes::of(&error.message);
+            tracing::warn!(webhook = name, cause, error = error.message, "a conversion webhook failed");
+            error
+        };
+        let call_failed = |error: &CalloutError| logged(conversion_error(format!("{description} failed: {error}")));
         let webhook = self.webhook.as_ref().map_err(call_failed)?;
 
         let versions = self.review_versions.clone();
@@ -163,8 +171,13 @@ impl Call {
         let waiting = meter::waiting_for_webhook(Step::ConversionWebhook, &name);
         let answer = compute::wait(webhook.send_review(kind, body, TIMEOUT, 1, self.trace)).await;
         drop(waiting);
+        match &answer {
+            Ok(_) => self.failing.record_response(&name),
+            Err(error) if error.is_own_limit() => {}
+            Err(error) => self.failing.record_failure(&name, &error.message, error.is_timeout()),
+        }
         let answer = answer.map_err(|error| call_failed(&error))?;
-        compute::run(move || review.converted(&answer)).await
+        compute::run(move || review.converted(&answer)).await.map_err(logged)
     }
 }
 

@@ -10,11 +10,14 @@
 //! | `urls`, `resend` | parse URLs and repeat lost requests as Go's HTTP client does |
 //! | `callouts`, `review_queue`, `session` | call webhooks, limit concurrent calls, and reload credentials |
 //! | `observed` | remembers failing webhooks and certificate dates, for the cluster status |
+//! | `causes` | names the cause of a failed call, for the log |
 //! | `grpc` | calls plugins on this machine |
 //! | `external` | reruns a decision until it has all the webhook responses that it needs |
 //! | `conversion` | converts objects between API versions |
 
 pub mod callouts;
+#[doc(hidden)]
+pub mod causes;
 pub mod client;
 #[doc(hidden)]
 pub mod cluster;

@@ -13,6 +13,7 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::traces::Trace;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::callouts::{ATTEMPTS, Webhook};
+use kontiki_outgoing::causes;
 use kontiki_outgoing::egress::Egress;
 use kontiki_outgoing::external::{Decided, Question, Undecided};
 use kontiki_pki::kubeconfig::Kubeconfig;
@@ -158,7 +159,7 @@ impl ImagePolicy {
             match policy.ask(spec, trace).await {
                 Ok((status, lifetime)) => (Ok(Arc::new(status)), lifetime),
                 Err(why) => {
-                    tracing::warn!(error = why, "the image policy webhook failed");
+                    tracing::warn!(cause = causes::of(&why), error = why, "the image policy webhook failed");
                     (Err(why), Duration::ZERO)
                 }
             }

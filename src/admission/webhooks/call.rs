@@ -14,6 +14,7 @@ use kontiki_base::request::seed::Purpose;
 use kontiki_base::traces::Trace;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::callouts::CalloutError;
+use kontiki_outgoing::causes;
 use kontiki_outgoing::external::{Decided, Question};
 use rand::Rng;
 use serde_json::Value;
@@ -111,6 +112,7 @@ impl Review {
         let deadline = request.deadline;
         let trace = request.calls.trace();
         let trail = request.trail.clone();
+        let failing = request.services.callouts.failing().clone();
         Question::new(key, async move {
             let started = Instant::now();
             let mut uid = [0; 16];
@@ -124,6 +126,16 @@ impl Review {
                 Phase::Mutating => trail.took("mutating-webhook", took),
                 Phase::Validating => trail.took_concurrently("validating-webhook", took),
             }
+
+            let timed_out = took >= timeout;
+            match &result {
+                Ok(_) => failing.record_response(&hook.failure_key),
+                // Neither our own limit nor an impatient client shows that the webhook is broken.
+                Err(failure) if failure.is_own_limit || (timed_out && timeout < hook.timeout / 2) => {}
+                Err(failure) => failing.record_failure(&hook.failure_key, &failure.message, timed_out),
+            }
+
+            let call_error = result.as_ref().err().map(|failure| failure.message.clone());
 
             // `code` and `rejection` are the status code and error type in the metrics.
             let (answer, code, rejection) = match result {
@@ -141,7 +153,12 @@ impl Review {
                 // The webhook hasn't failed, so its failure policy doesn't apply. Only the controllers' leases are exempt.
                 Err(Failure { message, code, diagnostics, is_own_limit: true }) if lease.is_none() => {
                     let why = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
-                    tracing::warn!(webhook = hook.id, "{why}");
+                    tracing::warn!(
+                        webhook = hook.id,
+                        cause = causes::of(&message),
+                        error = message,
+                        "failed calling webhook"
+                    );
                     let error = if code == 429 { ApiError::too_many_requests(why) } else { ApiError::internal(why) };
                     let outcome = Outcome::Denied(error);
                     (Answer { outcome, diagnostics, took }, code, Some("apiserver_internal_error"))
@@ -153,12 +170,18 @@ impl Review {
                 }
             };
 
-            let failure = if let Outcome::Failed(why) = &answer.outcome { Some(why.as_str()) } else { None };
+            let failure = call_error.as_deref().filter(|_| matches!(answer.outcome, Outcome::Failed(_)));
             if let Some(lease) = lease {
-                lease.record_result(&hook, failure.map(|message| CallFailure { message, timed_out: took >= timeout }));
-            } else if let Some(why) = failure {
+                lease.record_result(&hook, failure.map(|message| CallFailure { message, timed_out }));
+            } else if let Some(error) = failure {
                 let policy = if hook.ignores_failure { "Ignore" } else { "Fail" };
-                tracing::warn!(webhook = hook.id, failure_policy = policy, "{why}");
+                tracing::warn!(
+                    webhook = hook.id,
+                    failure_policy = policy,
+                    cause = causes::of(error),
+                    error,
+                    "failed calling webhook"
+                );
             }
             let ignored = failure.is_some() && hook.ignores_failure;
             metrics::called(&hook, operation, code, rejection, ignored, took);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use kontiki_base::request::Verb;
 use kontiki_base::user::split_account;
 use kontiki_outgoing::callouts::Callouts;
+use kontiki_outgoing::causes;
 use kontiki_storage::View;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -92,12 +93,19 @@ impl LeaseCall {
         let is_held_up = failure.is_some_and(|failure| failure.timed_out || !hook.ignores_failure);
         state.held_up_at = is_held_up.then(Instant::now);
 
-        if let Some(CallFailure { message: why, .. }) = failure
+        if let Some(CallFailure { message: error, .. }) = failure
             && !is_recent(state.logged_at)
         {
             state.logged_at = Some(Instant::now());
             let effect = if hook.ignores_failure { "is written without this webhook" } else { "can't be written" };
-            tracing::warn!(webhook = hook.id, "the lease {NAMESPACE}/{} {effect}: {why}", COMPONENTS[self.component]);
+            let name = COMPONENTS[self.component];
+            tracing::warn!(
+                webhook = hook.id,
+                name,
+                cause = causes::of(error),
+                error,
+                "the lease {NAMESPACE}/{name} {effect}"
+            );
         }
     }
 }

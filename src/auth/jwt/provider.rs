@@ -7,6 +7,7 @@ use http::HeaderMap;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_outgoing::callouts::Client;
+use kontiki_outgoing::causes;
 use kontiki_pki::text;
 use serde::Deserialize;
 use serde_json::Value;
@@ -67,7 +68,7 @@ impl Provider {
         match read {
             Ok((keys, _)) => Ok((keys, KEYS_LIFETIME)),
             Err(error) => {
-                tracing::warn!(issuer, error, "failed to fetch the keys of a token issuer");
+                tracing::warn!(issuer, cause = causes::of(&error), error, "failed to fetch the keys of a token issuer");
                 Err(error)
             }
         }

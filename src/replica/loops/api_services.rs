@@ -282,7 +282,8 @@ async fn write(server: &Server, service: &ApiService, condition: &Condition) -> 
             api_service = service.name,
             available = status,
             reason,
-            message,
+            cause = kontiki_outgoing::causes::recognize(message),
+            detail = message,
             "the availability of an API service has changed"
         );
     }

@@ -30,8 +30,8 @@ const NAME_FIELDS: &[&str] = &[
     "api_service", "apf_fs", "apf_pl", "authorizer", "flow_schema", "group", "name", "namespace", "object_namespace", "objects",
     "plugin", "policy", "policy_binding", "priority_level", "resource", "subresource", "table", "webhook",
     // Constants.
-    "cache", "cidr", "database", "error_type", "kind", "le", "operation", "part", "phase", "result", "role", "scope",
-    "setting", "severity", "stage", "step", "threatens", "type", "verb",
+    "cache", "check", "cidr", "database", "error_type", "installation", "kind", "le", "operation", "part", "phase", "result",
+    "role", "scope", "setting", "severity", "stage", "step", "threatens", "type", "verb",
 ];
 
 /// The fields whose values are user names.

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 
 use ipnet::IpNet;
 use jiff::Timestamp;
+use kontiki_outgoing::causes;
 
 use super::{HIDDEN, Redactor};
 
@@ -27,8 +28,19 @@ const MAX_QUANTITY_BYTES: usize = 16;
 const MAX_BARE_DIGITS: usize = 3;
 
 impl Redactor {
-    /// Redacts free text. The result is a single line.
+    /// Redacts free text. The result is a single line. If that hides the cause of a failed call, the cause's name is appended.
     pub fn text(&self, text: &str) -> String {
+        let redacted = self.words(text);
+        if redacted.contains(HIDDEN)
+            && let Some(cause) = causes::recognize(text)
+            && causes::recognize(&redacted) != Some(cause)
+        {
+            return format!("{redacted} ({cause})");
+        }
+        redacted
+    }
+
+    fn words(&self, text: &str) -> String {
         let text = without_quotations(text);
         let words: Vec<&str> = text.split_whitespace().collect();
         let is_number = |word: &&str| word.trim_matches(PUNCTUATION).bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -1,5 +1,6 @@
 //! `kontiki support-bundle` and `/debug/flags/v`, as in `docs/operations/support-bundle.md`.
 
+mod causes;
 mod log_level;
 mod redaction;
 mod secrets;

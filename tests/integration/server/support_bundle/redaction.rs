@@ -43,6 +43,15 @@ fn quotations_are_hidden_even_if_their_words_are_known() {
 }
 
 #[test]
+fn hidden_cause_is_named_once() {
+    let redactor = Redactor::default();
+    let redacted = redactor.text(r#"Post "https://a.b.svc/xq7": no endpoints available for service "a""#);
+    assert_eq!(redacted, "Post [hidden] (no_endpoints)");
+    assert_eq!(redactor.text(&redacted), redacted);
+    assert_eq!(redactor.text(r#"Post "https://host": connection refused"#), "Post [hidden]: connection refused");
+}
+
+#[test]
 fn no_context_lets_a_secret_through() {
     let fragments = [
         " ",

@@ -1,14 +1,16 @@
 //! The most recent log events, kept in memory for support bundles.
 //!
 //! Warnings, informational events, debug events and slow requests each have their own buffer, so a flood of one class evicts
-//! no other.
+//! no other. Within a `buffer`, a repeating message replaces its own older lines.
 //!
 //! Events are redacted when they are read, which keeps logging cheap. Libraries may log whole payloads, so their text is never stored:
 //! a library's warning leaves only its time and source location.
 
+mod buffer;
+
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::Location;
 use std::sync::LazyLock;
 
@@ -19,13 +21,14 @@ use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
+use self::buffer::{Buffer, Slot};
 use super::redact::{HIDDEN, Redactor};
 use crate::top::SLOW_LOG_TARGET;
 
 /// The values of the metric label `level`, one per buffer.
 const CLASSES: [&str; 4] = ["warning", "info", "debug", "slow-request"];
-/// The memory limit of each buffer.
-const MAX_BUFFER_BYTES: usize = 96 << 10;
+/// The fields that say whom a message is about, and why. Lines that differ in one of them are not repeats.
+const TOPIC_FIELDS: [&str; 7] = ["api_service", "authorizer", "cause", "issuer", "member", "peer", "webhook"];
 /// A longer field value is truncated.
 const MAX_VALUE_BYTES: usize = 1000;
 
@@ -70,7 +73,7 @@ pub fn record(event: &Event<'_>) {
         return;
     }
 
-    let mut entry = Entry::new(*metadata.level(), metadata.target());
+    let mut entry = Entry::new(*metadata.level(), metadata.target(), metadata.line().unwrap_or_default());
     if is_own {
         entry.fields.reserve_exact(metadata.fields().len());
         event.record(&mut entry);
@@ -83,7 +86,7 @@ pub fn record(event: &Event<'_>) {
 
 /// Keeps the location of a panic. Its message may quote any value.
 pub fn record_panic(location: &Location<'_>) {
-    let mut entry = Entry::new(Level::ERROR, "panic");
+    let mut entry = Entry::new(Level::ERROR, "panic", location.line());
     entry.add_safe("location", location);
     // The panicking thread may hold the lock.
     if let Some(mut log) = LOG.try_lock() {
@@ -100,9 +103,15 @@ pub fn render(redactor: &Redactor) -> String {
     for (class, buffer) in CLASSES.iter().zip(&log.buffers).filter(|(_, buffer)| buffer.evicted > 0) {
         text += &format!("# {} older {class} lines are no longer in memory\n", buffer.evicted);
     }
-    let mut entries: Vec<&Entry> = log.buffers.iter().flat_map(|buffer| &buffer.entries).collect();
-    entries.sort_by_key(|entry| entry.sequence);
-    text.extend(entries.iter().map(|entry| entry.line(redactor)));
+    let mut slots: Vec<&Slot> = log.buffers.iter().flat_map(|buffer| &buffer.slots).collect();
+    slots.sort_by_key(|slot| slot.entry.sequence);
+    for Slot { entry, evicted_repeats, first_seen, .. } in slots {
+        text += &entry.line(redactor);
+        if *evicted_repeats > 0 {
+            text += &format!(" earlier_repeats={evicted_repeats} first_seen={first_seen:.6}");
+        }
+        text.push('\n');
+    }
     text
 }
 
@@ -111,13 +120,6 @@ struct RecentLog {
     /// In the order of [`CLASSES`].
     buffers: [Buffer; CLASSES.len()],
     next_sequence: u64,
-}
-
-#[derive(Clone, Default)]
-struct Buffer {
-    entries: VecDeque<Entry>,
-    bytes: usize,
-    evicted: u64,
 }
 
 impl RecentLog {
@@ -132,14 +134,9 @@ impl RecentLog {
             _ => 2,
         };
         let buffer = &mut self.buffers[class];
-        buffer.bytes += entry.bytes();
-        buffer.entries.push_back(entry);
-        while buffer.bytes > MAX_BUFFER_BYTES
-            && let Some(oldest) = buffer.entries.pop_front()
-        {
-            buffer.bytes -= oldest.bytes();
-            buffer.evicted += 1;
-            METRICS.evicted.with_label_values(&[CLASSES[class]]).inc();
+        let evicted = buffer.push(entry);
+        if evicted > 0 {
+            METRICS.evicted.with_label_values(&[CLASSES[class]]).inc_by(evicted);
         }
         METRICS.bytes.with_label_values(&[CLASSES[class]]).set(buffer.bytes as i64);
     }
@@ -152,6 +149,7 @@ struct Entry {
     time: Timestamp,
     level: Level,
     target: &'static str,
+    source_line: u32,
     fields: Vec<EntryField>,
 }
 
@@ -164,8 +162,8 @@ struct EntryField {
 }
 
 impl Entry {
-    fn new(level: Level, target: &'static str) -> Entry {
-        Entry { sequence: 0, time: Timestamp::now(), level, target, fields: Vec::new() }
+    fn new(level: Level, target: &'static str, source_line: u32) -> Entry {
+        Entry { sequence: 0, time: Timestamp::now(), level, target, source_line, fields: Vec::new() }
     }
 
     fn add_safe(&mut self, name: &'static str, value: impl ToString) {
@@ -174,7 +172,27 @@ impl Entry {
 
     fn bytes(&self) -> usize {
         let values: usize = self.fields.iter().map(|field| field.value.len()).sum();
-        size_of::<Entry>() + self.fields.capacity() * size_of::<EntryField>() + values
+        size_of::<Slot>() + self.fields.capacity() * size_of::<EntryField>() + values
+    }
+
+    fn has_same_statement(&self, other: &Entry) -> bool {
+        self.source_line == other.source_line && self.target == other.target
+    }
+
+    /// A hash that the repeats of a message share.
+    fn topic(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        let has_cause = self.fields.iter().any(|field| field.name == "cause");
+        for EntryField { name, value, .. } in &self.fields {
+            if TOPIC_FIELDS.contains(name) {
+                value.hash(&mut hasher);
+            } else if *name == "message" || (*name == "error" && !has_cause) {
+                // Counts, times, ports and IDs vary between repeats.
+                let words = value.split(' ').filter(|word| !word.bytes().any(|byte| byte.is_ascii_digit()));
+                words.for_each(|word| word.hash(&mut hasher));
+            }
+        }
+        hasher.finish()
     }
 
     fn line(&self, redactor: &Redactor) -> String {
@@ -187,7 +205,7 @@ impl Entry {
                 _ => format!(" {name}={value}"),
             };
         }
-        line + "\n"
+        line
     }
 }
 
