@@ -1,0 +1,37 @@
+//! The hidden command `kontiki node`, which only our systemd units run.
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+
+use super::{approver, kubelet, load_record, pod_network, repair};
+use crate::machine::LocalMachine;
+
+#[derive(Args)]
+pub struct NodeCommand {
+    #[command(subcommand)]
+    job: Job,
+}
+
+#[derive(Subcommand)]
+enum Job {
+    /// Generate the kubelet's configuration, and import the packaged images
+    Prepare,
+    /// Run the service kontiki-pod-network
+    PodNetwork(pod_network::Flags),
+    /// Run the service kontiki-node-repair
+    Repair,
+    /// Run the service kontiki-csr-approver
+    Approve,
+}
+
+impl NodeCommand {
+    pub fn run(self) -> Result<()> {
+        let machine = &LocalMachine::new();
+        match self.job {
+            Job::Prepare => kubelet::prepare(machine, &load_record(machine)?),
+            Job::PodNetwork(flags) => pod_network::run(machine, flags),
+            Job::Repair => repair::run(machine),
+            Job::Approve => approver::run(machine),
+        }
+    }
+}
