@@ -1,4 +1,5 @@
 //! `--config FILE`: flags in a YAML file. The keys are the names of the flags. Flags on the command line take precedence.
+//! `--config-defaults FILE` is a second file, which both of them override.
 //!
 //! Values keep their text, as on the command line: `0123` and `no` are not converted for a flag that takes a string.
 
@@ -11,6 +12,8 @@ use serde_json::Value;
 use super::pflag::{self, Flag};
 
 pub const FLAG: &str = "config";
+/// The flags that name such files, in order of precedence.
+pub const FLAGS: [&str; 2] = [FLAG, "config-defaults"];
 
 #[derive(Args)]
 pub struct ConfigFile {
@@ -34,15 +37,19 @@ impl ConfigFile {
     }
 }
 
-/// Returns the flags of the file that `--config` names, without those that are given on the command line.
+/// Returns the flags of the files that the command line names, without those that are overridden.
 pub fn read(command: &mut Command, command_line: &[Flag]) -> Result<Vec<Flag>, Error> {
-    let Some(file) = command_line.iter().find(|flag| flag.name == FLAG) else { return Ok(Vec::new()) };
-    let file = InputFile::from(file.value.clone());
-    let flags = file.read().map_err(|error| error.to_string()).and_then(|text| parse(&text, command));
-    let mut flags =
-        flags.map_err(|problem| command.error(ErrorKind::InvalidValue, format!("--{FLAG}: {file}: {problem}")))?;
-    flags.retain(|flag| command_line.iter().all(|other| other.name != flag.name));
-    Ok(flags)
+    let mut all_flags = Vec::new();
+    for name in FLAGS {
+        let Some(file) = command_line.iter().find(|flag| flag.name == name) else { continue };
+        let file = InputFile::from(file.value.clone());
+        let flags = file.read().map_err(|error| error.to_string()).and_then(|text| parse(&text, command));
+        let mut flags =
+            flags.map_err(|problem| command.error(ErrorKind::InvalidValue, format!("--{name}: {file}: {problem}")))?;
+        flags.retain(|flag| command_line.iter().chain(&all_flags).all(|other| other.name != flag.name));
+        all_flags.extend(flags);
+    }
+    Ok(all_flags)
 }
 
 fn parse(text: &[u8], command: &Command) -> Result<Vec<Flag>, String> {
@@ -64,7 +71,7 @@ fn parse(text: &[u8], command: &Command) -> Result<Vec<Flag>, String> {
     for (name, value) in keys {
         let argument = pflag::find_argument(command, &name);
         let is_alias = argument.is_some_and(|argument| argument.get_long() != Some(&name));
-        let is_key = name != FLAG && !is_alias;
+        let is_key = !FLAGS.contains(&name.as_str()) && !is_alias;
         let Some(is_switch) = pflag::is_switch(command, &name).filter(|_| is_key) else {
             return Err(format!("unknown key {name:?}: `kontiki {} --help` lists the flags", command.get_name()));
         };

@@ -1,4 +1,4 @@
-//! Reads the flags of `serve` and `balancer` like pflag, the parser of kube-apiserver, and rewrites them for clap.
+//! Reads the flags of the commands that have `--config` like pflag, the parser of kube-apiserver, and rewrites them for clap.
 //!
 //! - `_` in a name is `-`.
 //! - The last value of a flag counts. Lists and maps collect all values.
@@ -227,7 +227,7 @@ fn last_values(command: &Command, flags: Vec<Flag>, notes: &mut Notes) -> Vec<Fl
     let mut kept: Vec<Flag> = Vec::new();
     for flag in flags {
         // A second --config would silently replace all flags of the first, so both are kept for clap to reject.
-        let replaces = !collects(command, &flag.name) && flag.name != config_file::FLAG;
+        let replaces = !collects(command, &flag.name) && !config_file::FLAGS.contains(&flag.name.as_str());
         let is_address = find_argument(command, &flag.name).is_some_and(|argument| type_of(argument) == "ip");
         match kept.iter_mut().find(|earlier| replaces && earlier.name == flag.name) {
             // pflag keeps the earlier address.
