@@ -44,7 +44,7 @@ pub fn from_flags(flags: &ServeFlags) -> Result<Option<Token>, ConfigError> {
     Ok(Some(stand_in(flags)))
 }
 
-fn read(file: &InputFile) -> anyhow::Result<Token> {
+pub fn read(file: &InputFile) -> anyhow::Result<Token> {
     let mut bytes = Vec::new();
     file.open()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     let text = text::decode(&bytes);

@@ -48,6 +48,7 @@ mod rotate;
 mod runtime_config;
 mod screen;
 mod serve;
+mod setup;
 mod snapshot;
 mod status;
 mod support_bundle;
@@ -82,6 +83,8 @@ use kontiki_undo as undo;
     subcommand_required = true,
     arg_required_else_help = true,
     after_help = "Examples:\n  \
+    # Set up the first Debian machine of a cluster, and print the command for the others\n  \
+    kontiki init --virtual-ip 192.168.10.100\n\n  \
     # Start a single replica; the data directory is created if it doesn't exist\n  \
     kontiki serve --data-dir ./data --secure-port 6443\n  \
     export KUBECONFIG=./data/admin.kubeconfig\n\n  \
@@ -101,6 +104,10 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Set up this Debian machine as the first of a new or restored cluster
+    Init(Box<setup::InitCommand>),
+    /// Add this Debian machine to a cluster as a replica, a worker or a witness
+    Join(Box<setup::JoinCommand>),
     /// Run a control plane replica
     Serve(Box<ServeFlags>),
     /// Forward local client connections to a ready replica
@@ -139,6 +146,11 @@ enum Command {
     Usage(usage::UsageFlags),
     /// Collect the status, metrics, settings and recent logs of all members, without secrets
     SupportBundle(support_bundle::SupportBundleFlags),
+    /// Check this machine and the connectivity of its pods
+    Check(kontiki_install::host::CheckArgs),
+    /// Test one connection for `kontiki check`
+    #[command(hide = true)]
+    CheckConnection(kontiki_install::host::ProbeArgs),
     /// Search audit logs and check them for tampering
     Audit(audit::AuditCommand),
     /// Create a cluster from kube-apiserver's etcd data
@@ -160,6 +172,19 @@ enum Command {
     Manual(kontiki_manual::ManualFlags),
     /// Print the version
     Version(version::VersionFlags),
+    /// Run a job for one of the systemd units of a node
+    #[command(hide = true)]
+    Node(kontiki_install::node::NodeCommand),
+    /// Remove this machine from its cluster, and move its data and keys aside
+    Reset(kontiki_install::reset::ResetFlags),
+    /// Switch this machine's kubelet and controllers to another installed Kubernetes version
+    UseKubernetes(kontiki_install::use_kubernetes::UseKubernetesFlags),
+    /// Switch the fast-failover profile on this machine, and restart the affected components
+    #[command(hide = true)]
+    FastFailover(kontiki_install::failover::FailoverFlags),
+    /// Make a decision for the service kontiki-follow-keys
+    #[command(subcommand, hide = true)]
+    FollowKeys(kontiki_install::follow_keys::Command),
     /// Pause the parent replica process, and resume it later
     #[command(name = pause::SUBCOMMAND, hide = true)]
     PauseParent { pid: i32, milliseconds: u64 },
@@ -187,6 +212,8 @@ pub fn run() -> ExitCode {
     };
 
     let result = match cli.command {
+        Command::Init(command) => setup::init(&command, &notes.warnings),
+        Command::Join(command) => setup::join(&command, &notes.warnings),
         Command::Serve(flags) => serve::run(*flags, &serve_matches, notes),
         Command::Balancer(flags) => balancer_flags::run(flags, &notes.warnings),
         Command::Pki(command) => pki::run(command),
@@ -206,6 +233,8 @@ pub fn run() -> ExitCode {
         Command::Undo(command) => undo::command::run(command),
         Command::Usage(flags) => usage::run(flags),
         Command::SupportBundle(flags) => support_bundle::run(flags),
+        Command::Check(flags) => flags.run(),
+        Command::CheckConnection(flags) => flags.run(),
         Command::Audit(command) => audit::run(command),
         Command::Import(flags) => import::run(flags),
         Command::Export(flags) => export::run(flags),
@@ -217,6 +246,11 @@ pub fn run() -> ExitCode {
             .map(|script| print!("{script}")),
         Command::Manual(flags) => kontiki_manual::manual(Cli::command(), &flags),
         Command::Version(flags) => version::run(flags),
+        Command::Node(command) => command.run(),
+        Command::Reset(flags) => kontiki_install::reset::run(flags),
+        Command::UseKubernetes(flags) => kontiki_install::use_kubernetes::run(flags),
+        Command::FastFailover(flags) => kontiki_install::failover::run(flags),
+        Command::FollowKeys(command) => kontiki_install::follow_keys::run(command),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };
     finish(result)

@@ -2,6 +2,8 @@
 
 mod client;
 pub mod settings_command;
+#[cfg(test)]
+pub mod stub;
 
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
 pub use self::client::ClusterClient;
+pub use self::settings_command::Part;
 
 /// Each call makes one attempt, has a time limit, and is safe to repeat.
 pub trait ClusterApi {
@@ -57,6 +60,13 @@ pub struct IssuedToken {
 pub fn is_rejection(error: &anyhow::Error) -> bool {
     let is_final = |code: StatusCode| code.is_client_error() && code != StatusCode::TOO_MANY_REQUESTS;
     error.is::<Untrusted>() || status_code(error).is_some_and(is_final)
+}
+
+/// Whether an HTTPS server responds at `url`. A TCP connection proves less, because a load balancer without backends accepts it.
+pub fn serves_https(cluster: &dyn ClusterApi, url: &str) -> bool {
+    // This token pins no CA, so the exchange ends with the server's first response.
+    let token = format!("{0:08}.{0:032}.{0:064}", 0).parse().expect("the format of a token");
+    cluster.discover(url, &token).is_err_and(|error| is_rejection(&error))
 }
 
 /// The kubeconfig with which a kubelet requests its certificate. `token` must be a worker's.

@@ -1,6 +1,6 @@
 //! `kontiki settings`: shows and changes the settings that `kontiki init` has stored in the cluster.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -15,6 +15,8 @@ use super::{ApiAddress, BackupSettings, ClusterApi, ClusterClient, ClusterInfo, 
 const NEEDS_ADOPTION: &str = "these settings belong to the cluster from which this one was restored or recovered. If that \
     cluster is gone for good, run `kontiki settings adopt`";
 const HOW_TO_APPLY: &str = "New machines inherit the change. To apply it to existing machines, run `kontiki join` on one at a time, replicas first.";
+const HOW_TO_MOVE_WORKERS: &str =
+    "If the old API address stops working, use the command from `kontiki token create --worker` on the workers.\n";
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -64,6 +66,9 @@ struct Changes {
     /// Reach the API through your load balancer. The default port is 6443
     #[arg(long, value_name = "host:port", value_parser = ApiAddress::load_balancer, conflicts_with = "virtual_ip")]
     load_balancer: Option<ApiAddress>,
+    /// Reach the API at this replica's own address, without failover
+    #[arg(long, value_name = "name", conflicts_with_all = ["virtual_ip", "load_balancer"])]
+    api_replica: Option<String>,
     /// Back up to this shared directory or s3://bucket/prefix
     #[arg(long, value_name = "location")]
     backup: Option<String>,
@@ -82,10 +87,20 @@ struct Changes {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Part {
+pub enum Part {
     Dns,
     PodNetwork,
     KubeProxy,
+}
+
+impl Part {
+    pub fn set(self, settings: &mut ClusterSettings, is_enabled: bool) {
+        match self {
+            Part::Dns => settings.dns = is_enabled,
+            Part::PodNetwork => settings.pod_network = is_enabled,
+            Part::KubeProxy => settings.kube_proxy = is_enabled,
+        }
+    }
 }
 
 pub fn run(command: &SettingsCommand) -> Result<()> {
@@ -104,6 +119,9 @@ pub fn run(command: &SettingsCommand) -> Result<()> {
             changes.apply_to(&mut settings, &info)?;
             cluster.store_settings(&settings, info.generation)?;
             advice = format!("\n{HOW_TO_APPLY}\n");
+            if info.settings.as_ref().is_some_and(|old| old.api_address != settings.api_address) {
+                advice += HOW_TO_MOVE_WORKERS;
+            }
         }
         Action::Adopt { yes, .. } if info.needs_adoption => {
             if !yes {
@@ -129,7 +147,21 @@ impl Changes {
         if let Some(address) = self.virtual_ip.map(ApiAddress::VirtualIp).or_else(|| self.load_balancer.clone()) {
             settings.api_address = address;
         }
+        if let Some(name) = &self.api_replica {
+            let replica = cluster.members.iter().find(|member| member.name == *name && !member.is_witness);
+            let address = replica.and_then(|replica| replica.peer_address.parse::<SocketAddrV4>().ok());
+            let address =
+                address.with_context(|| format!("--api-replica: there is no replica {name:?} with an IPv4 address"))?;
+            settings.api_address = ApiAddress::Machine(*address.ip());
+        }
 
+        let is_new_bucket = self.backup.as_ref().is_some_and(|location| location.starts_with("s3://"));
+        let old_endpoint = settings.backup.as_ref().and_then(|backup| backup.s3_endpoint.as_ref());
+        if let Some(endpoint) = old_endpoint.filter(|_| is_new_bucket && self.backup_s3_endpoint.is_none()) {
+            bail!(
+                "the backup is at {endpoint}: pass --backup-s3-endpoint again. To move to AWS, first use --no-backup"
+            );
+        }
         if self.no_backup || self.backup.is_some() {
             let s3_endpoint = self.backup_s3_endpoint.clone();
             settings.backup = self.backup.clone().map(|location| BackupSettings { location, s3_endpoint });
@@ -140,12 +172,7 @@ impl Changes {
             "--enable and --disable name the same part"
         );
         for part in self.enable.iter().chain(&self.disable) {
-            let is_enabled = self.enable.contains(part);
-            match part {
-                Part::Dns => settings.dns = is_enabled,
-                Part::PodNetwork => settings.pod_network = is_enabled,
-                Part::KubeProxy => settings.kube_proxy = is_enabled,
-            }
+            part.set(settings, self.enable.contains(part));
         }
 
         let problems = settings.problems();

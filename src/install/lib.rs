@@ -1,0 +1,28 @@
+//! The commands that set up a Debian machine and take it apart again. `docs/design/install.md` explains the design.
+//!
+//! Each command gathers facts, computes a plan with a pure function, and applies it. A plan is a list of [`step::Step`]s. All
+//! effects go through [`machine::Machine`] and [`cluster::ClusterApi`], so simulations can interrupt a command at any point.
+//! systemd supervises the result.
+//!
+//! This crate is internal.
+
+// The print macros of this crate replace those of the standard library.
+#[macro_use]
+extern crate kontiki_console;
+
+pub mod apply;
+pub mod cluster;
+pub mod failover;
+pub mod follow_keys;
+pub mod host;
+pub mod machine;
+pub mod node;
+pub mod paths;
+pub mod record;
+pub mod replace;
+pub mod reset;
+pub mod restore;
+pub mod setup;
+pub mod step;
+pub mod units;
+pub mod use_kubernetes;

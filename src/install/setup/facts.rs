@@ -1,0 +1,206 @@
+//! Reads what `init` and `join` need to know beyond the host facts. Changes nothing.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use kontiki_api::release::Release;
+use kontiki_console::describe;
+
+use super::choices::Choices;
+use super::tasks::until_answered;
+use super::{Invitation, Request, backup};
+use crate::cluster::{BackupKey, ClusterInfo, serves_https};
+use crate::host::{self, Problem};
+use crate::machine::{Connection, Entry, Machine, Program};
+use crate::record::{Origin, Record, Role};
+use crate::replace::Replacement;
+use crate::step::Effects;
+use crate::{node, paths, reset, restore};
+
+/// Long enough for a leader election, and short enough for a mistyped address.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub struct Facts {
+    pub host: host::Facts,
+    /// From an earlier run.
+    pub record: Option<Record>,
+    /// The paths of a member's or kubelet's data and credentials.
+    pub data_paths: Vec<String>,
+    /// Whether the recorded member has its Raft log, or the recorded worker its certificate.
+    pub has_identity: bool,
+    pub operator_config: Option<Vec<u8>>,
+    pub kubelet_kubeconfig: Option<String>,
+    pub has_kubectl: bool,
+    pub has_root_kubeconfig: bool,
+
+    /// The installed Kubernetes minor versions that we can serve, oldest first.
+    pub installed_versions: Vec<String>,
+    pub active_version: Option<String>,
+
+    pub backup_key: Option<BackupKey>,
+    pub backup_environment: Option<String>,
+
+    /// `None` if the cluster doesn't exist yet, or if an installed machine can't ask it.
+    pub cluster: Option<ClusterInfo>,
+    /// Whether `cluster` is the answer to the request's token. A repeated command may no longer need its token.
+    pub uses_token: bool,
+    /// The backup that `--restore` names.
+    pub backup: Option<restore::Backup>,
+    pub replacement: Replacement,
+
+    // `examine_choices` sets the rest.
+    /// `None` if it doesn't matter, because the machine already has its identity.
+    pub api_address: Option<AddressUse>,
+    /// The peer addresses from this machine's earlier clusters that accept connections.
+    pub answering_former_members: Vec<String>,
+    pub is_backup_directory_unwritable: bool,
+    /// The results of host checks that need more than the host facts.
+    pub host_problems: Vec<Problem>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressUse {
+    Silent,
+    /// Some machine has the address. A load balancer without backends even accepts connections.
+    Assigned,
+    ServesHttps,
+}
+
+impl Facts {
+    pub fn gather(effects: &Effects<'_>, request: &Request<'_>, host: host::Facts) -> Result<Facts> {
+        let machine = effects.machine;
+        reset::ensure_finished(machine)?;
+
+        let record = Record::load(machine)?;
+        let backup_key = machine.read(paths::BACKUP_KEY)?.map(|bytes| backup::parse_key(&bytes));
+        let mut facts = Facts {
+            host,
+            data_paths: data_paths(machine)?,
+            has_identity: has_identity(machine, record.as_ref())?,
+            record,
+            operator_config: machine.read(paths::OPERATOR_REPLICA_CONFIG)?,
+            kubelet_kubeconfig: machine.read_text(paths::KUBELET_KUBECONFIG)?,
+            has_kubectl: machine.exists(paths::KUBECTL)? || machine.exists("/usr/bin/kubectl")?,
+            has_root_kubeconfig: machine.exists(paths::ROOT_KUBECONFIG)?,
+            installed_versions: installed_versions(machine)?,
+            active_version: match machine.entry(paths::ACTIVE_KUBERNETES)? {
+                Some(Entry::Link { target }) => target.rsplit('/').next().map(str::to_owned),
+                _ => None,
+            },
+            backup_key: backup_key.transpose().context(paths::BACKUP_KEY)?,
+            backup_environment: machine.read_text(paths::BACKUP_ENVIRONMENT)?,
+            ..Facts::default()
+        };
+        facts.ask_cluster(effects, request)?;
+
+        if let Some(flags) = request.init_flags().filter(|flags| flags.restore.location.is_some()) {
+            let key_file = request.flags.backup_key_file.as_ref().map(|file| file.path()).transpose()?;
+            let key_file = key_file.map(std::path::absolute).transpose()?.unwrap_or(paths::BACKUP_KEY.into());
+            let endpoint = flags.settings.backup_s3_endpoint.as_deref();
+            facts.backup = Some(restore::inspect(machine, &flags.restore, &key_file.to_string_lossy(), endpoint)?);
+        }
+        Ok(facts)
+    }
+
+    fn ask_cluster(&mut self, effects: &Effects<'_>, request: &Request<'_>) -> Result<()> {
+        let has_served_its_purpose = |invitation: &Invitation<'_>| {
+            self.record.as_ref().is_some_and(|record| {
+                let is_same_token =
+                    matches!(&record.origin, Origin::Joined { token_id, .. } if token_id == invitation.token.id());
+                is_same_token && (self.has_identity || record.is_established)
+            })
+        };
+
+        if let Some(Invitation { server, token, .. }) = request.invitation().filter(|it| !has_served_its_purpose(it)) {
+            let effects = Effects { timeout: effects.timeout.min(DISCOVERY_TIMEOUT), ..*effects };
+            let cluster = until_answered(&effects, || effects.cluster.discover(server, token));
+            self.cluster = Some(cluster.context("can't join, and nothing was changed")?);
+            self.uses_token = true;
+        } else if self.has_identity && self.record.as_ref().is_some_and(|record| record.role != Role::Witness) {
+            // The cluster may need this very machine to start. The settings are compared again afterward.
+            match effects.cluster.info() {
+                Ok(cluster) => self.cluster = Some(cluster),
+                Err(error) => {
+                    effects.machine.report(&format!("  using the saved settings for now: {}", describe(&error)))
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the facts that depend on the role, the addresses and the settings.
+    pub fn examine_choices(&mut self, effects: &Effects<'_>, request: &Request<'_>, choices: &Choices) -> Result<()> {
+        let machine = effects.machine;
+        let Choices { record, intent, .. } = choices;
+        if record.role.is_node() {
+            self.host_problems.extend(node::problems(machine, record.settings.pod_network));
+        }
+        if let Some(backup) = backup::of(record).filter(|backup| backup::is_directory(backup))
+            && machine.exists(&backup.location)?
+        {
+            let test = [
+                "--reuid=kontiki",
+                "--regid=kontiki",
+                "--init-groups",
+                "test",
+                "-d",
+                &backup.location,
+                "-a",
+                "-w",
+                &backup.location,
+            ];
+            self.is_backup_directory_unwritable = !machine.run(&Program::new("setpriv", test))?.succeeded();
+        }
+        if self.has_identity {
+            return Ok(());
+        }
+
+        self.host_problems.extend(host::check_member_ports(machine, intent));
+        if request.init_flags().is_some() {
+            self.answering_former_members = reset::former_members(machine)?;
+            self.answering_former_members.retain(|address| machine.connect(address) == Connection::Accepted);
+        }
+        if record.role != Role::Witness && record.settings.problems().is_empty() {
+            self.api_address = Some(api_address_use(effects, record));
+        }
+
+        // The replica of an interrupted run may have started meanwhile, and be the one that has answered.
+        self.has_identity = has_identity(machine, self.record.as_ref())?;
+        Ok(())
+    }
+}
+
+fn api_address_use(effects: &Effects<'_>, record: &Record) -> AddressUse {
+    let address = &record.settings.api_address;
+    match effects.machine.connect(&format!("{}:{}", address.host(), address.port())) {
+        Connection::Accepted if serves_https(effects.cluster, &address.url()) => AddressUse::ServesHttps,
+        Connection::Accepted | Connection::Refused => AddressUse::Assigned,
+        Connection::Unanswered => AddressUse::Silent,
+    }
+}
+
+fn has_identity(machine: &dyn Machine, record: Option<&Record>) -> Result<bool> {
+    match record {
+        None => Ok(false),
+        Some(Record { role: Role::Worker, .. }) => machine.exists(paths::KUBELET_CERTIFICATE),
+        Some(Record { origin: Origin::Restored { .. }, .. }) => restore::is_done(machine),
+        Some(_) => Ok(!machine.list(paths::RAFT_LOG_DIR)?.is_empty()),
+    }
+}
+
+fn data_paths(machine: &dyn Machine) -> Result<Vec<String>> {
+    let names = machine.list(paths::DATA_DIR)?.into_iter().filter(|name| paths::is_member_data(name));
+    let mut found: Vec<String> = names.map(|name| format!("{}/{name}", paths::DATA_DIR)).collect();
+    for path in [paths::BOOTSTRAP_KUBECONFIG, paths::KUBELET_KUBECONFIG, paths::KUBELET_CERTIFICATE] {
+        if machine.exists(path)? {
+            found.push(path.into());
+        }
+    }
+    Ok(found)
+}
+
+fn installed_versions(machine: &dyn Machine) -> Result<Vec<String>> {
+    let installed = machine.list(paths::KUBERNETES_VERSIONS_DIR)?;
+    Ok(Release::ALL.iter().map(Release::to_string).filter(|version| installed.contains(version)).collect())
+}
