@@ -68,11 +68,6 @@ impl CalloutError {
         self.kind == ErrorKind::OwnLimit
     }
 
-    /// Like [`Self::is_own_limit`], for a message that quotes the error.
-    pub fn reports_own_limit(message: &str) -> bool {
-        message.contains(OVERLOADED) || message.contains(OVERSIZED)
-    }
-
     /// Whether our own deadline has passed. A timeout that the server reports doesn't count.
     pub fn is_timeout(&self) -> bool {
         self.kind == ErrorKind::Timeout
