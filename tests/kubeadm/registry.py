@@ -18,8 +18,8 @@ def digest(content: bytes) -> str:
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
-def serve(archives: Iterable[Path], client: Machine) -> None:
-    """Serves archives of `write_image` until this process ends, and makes a machine pull from here."""
+def start(archives: Iterable[Path], host: str) -> str:
+    """Serves archives of `write_image` until this process ends, and returns the host and port."""
     blobs: dict[str, bytes] = {}
     tags: dict[str, str] = {}
 
@@ -39,6 +39,10 @@ def serve(archives: Iterable[Path], client: Machine) -> None:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path = self.path.split("?")[0]
+            if path == "/v2/":
+                self.send_response(200)
+                self.end_headers()
+                return
             key = tags.get(path, path.rsplit("/", 1)[1])
             if key not in blobs:
                 self.send_error(404)
@@ -56,7 +60,12 @@ def serve(archives: Iterable[Path], client: Machine) -> None:
         def log_message(self, format: str, *args: object) -> None:
             """kubeadm reports a pull that fails."""
 
-    server = ThreadingHTTPServer((GATEWAY, 0), Handler)
+    server = ThreadingHTTPServer((host, 0), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    url = f"http://{GATEWAY}:{server.server_port}"
+    return f"{host}:{server.server_port}"
+
+
+def serve(archives: Iterable[Path], client: Machine) -> None:
+    """Makes a machine pull these images from the gateway."""
+    url = f"http://{start(archives, GATEWAY)}"
     client.write(f"/etc/containerd/certs.d/{NAME}/hosts.toml", f'server = "{url}"\n[host."{url}"]')

@@ -1,0 +1,58 @@
+"""Builds the packages and images for blank machines from conda-forge's and Debian's binaries."""
+
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+
+from machines import HERE, call, program, write_image
+from scenarios import REPOSITORY
+
+BINARIES = ("kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet")
+SCRIPT = REPOSITORY / "deploy/package-kubernetes"
+
+
+def busybox() -> Path:
+    return next(Path(os.environ["NODE_ROOT"]).glob("**/bin/busybox"))
+
+
+def installed_version() -> str:
+    return call("kubelet", "--version").split()[-1]
+
+
+def write_inputs(directory: Path, version: str) -> None:
+    """conda-forge has only one minor version that Kontiki serves. Any other is the same code with a patched version string."""
+    installed = installed_version()
+    assert len(version) == len(installed)
+    for name in BINARIES:
+        if version == installed:
+            (directory / name).symlink_to(program(name))
+        else:
+            (directory / name).write_bytes(program(name).read_bytes().replace(installed.encode(), version.encode()))
+    pause = ["busybox", "sh", "-c", "trap exit TERM; busybox sleep inf & wait"]
+    write_image(directory / "pause.tar", ["pause:test"], [busybox()], pause)
+    write_image(directory / "coredns.tar", ["coredns:test"], [program("coredns")], ["coredns"])
+
+
+def kubernetes_package(version: str) -> Path:
+    """Builds the Kubernetes package, unless the cache has one from the same inputs."""
+    digest = hashlib.sha256()
+    for script in (SCRIPT, HERE / "packages.py", HERE / "machines.py"):
+        digest.update(script.read_bytes())
+    for binary in (*map(program, (*BINARIES, "coredns")), busybox()):
+        digest.update(f"{binary} {binary.stat().st_size} {binary.stat().st_mtime}".encode())
+
+    cache = Path(os.environ["BLANK_ROOT"]).with_name("kubernetes-packages") / version
+    out = cache / digest.hexdigest()
+    if not any(out.glob("*.deb")):
+        for outdated in cache.glob("*/*.deb"):
+            outdated.unlink()
+        with tempfile.TemporaryDirectory() as inputs:
+            write_inputs(Path(inputs), version)
+            call(SCRIPT, version, "--from-dir", inputs, "--out", out)
+    return next(out.glob("*.deb"))
+
+
+def kontiki_package(binary: Path, out: Path, sources: Path = REPOSITORY) -> Path:
+    call(sources / "deploy/package", "--binary", binary, "--out", out)
+    return next(out.glob("kontiki_*.deb"))
