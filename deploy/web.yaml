@@ -1,4 +1,4 @@
-# The runbook's example application: two web servers that answer with their pod's name, at port 30080 of every node.
+# The manual installation's example application: two web servers that answer with their pod's name, at port 30080 of every node.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
