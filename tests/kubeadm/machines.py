@@ -185,7 +185,8 @@ class Machine:
         )
         self.run("for image in /images/*; do ctr --namespace k8s.io image import $image; done")
 
-    def switch_on(self) -> None:
+    def boot(self) -> None:
+        """Starts systemd, and plugs in the network card, which has no address yet."""
         namespaces = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc"]
         disk = self.network.work / self.name
         self.process = subprocess.Popen(["unshare", *namespaces, HERE / "boot", self.name, disk, self.network.files])
@@ -196,6 +197,9 @@ class Machine:
         # A machine keeps its hardware address, which its neighbours remember.
         cable = ["peer", "eth0", "address", f"02:00:00:00:00:{self.host:02x}", "netns", self.init]
         call("ip", "link", "add", self.name, "up", "master", "lan", "type", "veth", *cable)
+
+    def switch_on(self) -> None:
+        self.boot()
         self.run(
             f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up\n"
             f"ip route add default via {GATEWAY}"

@@ -1,4 +1,4 @@
-"""Follows deploy/README.md from empty machines to a pod on a worker, and pulls a plug. `run` starts this file.
+"""Follows docs/reference/manual-install.md from empty machines to a pod on a worker, and pulls a plug. `run` starts this file.
 
 Other scenarios use `build_nodes` for the runbook's cluster without a worker.
 """
@@ -31,7 +31,7 @@ FAST_FAILOVER_PAGE = (REPOSITORY / "docs/operations/fast-failover.md").read_text
 
 class Runbook:
     def __init__(self, cluster: Cluster, names: tuple[str, ...] = ("n1", "n2", "n3", "w1")) -> None:
-        self.cluster, self.page = cluster, read_pages("deploy/README.md", "docs/operations/upgrade.md", "docs/disaster-recovery/backup.md", "docs/disaster-recovery/restore.md")
+        self.cluster, self.page = cluster, read_pages("docs/reference/manual-install.md", "docs/operations/upgrade.md", "docs/disaster-recovery/backup.md", "docs/disaster-recovery/restore.md")
         self.token, self.commands = "", {name: 0 for name in names}
         network = cluster.network
         call(REPOSITORY / "deploy/package", "--binary", cluster.kontiki, "--out", network.work / "package")

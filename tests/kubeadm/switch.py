@@ -220,7 +220,7 @@ def switch_witness(cluster: Cluster) -> None:
     nodes = build_nodes(cluster, fast_failover=True, witness=True).replicas
     witness = cluster.machines["n3"]
     check("a witness needs no profile" in witness.run("! kontiki-fast-failover on"), "the witness rejects it")
-    check("Usage:" in witness.run("! kontiki-fast-failover yes"), "an unknown setting is rejected")
+    check("possible values" in witness.run("! kontiki-fast-failover yes"), "an unknown setting is rejected")
     check_profile(nodes, is_on=True)
 
     # The controller manager that has suspended evictions must resume them. A successor would hide a failure to do so.

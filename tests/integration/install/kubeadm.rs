@@ -279,6 +279,13 @@ fn kubeadm_creates_a_control_plane_that_runs_pods() {
 
 #[test]
 #[ignore = "tests/system: needs root"]
-fn runbook_ends_with_a_worker_that_runs_pods() {
-    run_on_machines("runbook");
+fn init_and_join_create_a_cluster_that_runs_pods() {
+    run_on_machines("init-runbook");
+}
+
+#[test]
+#[ignore = "tests/system: needs skopeo"]
+fn kubernetes_package_is_built_only_from_verified_files() {
+    let status = Command::new("python3").arg("-B").arg(repository().join("tests/kubeadm/package_script.py")).status();
+    assert!(status.unwrap().success());
 }

@@ -1,0 +1,210 @@
+"""Blank Debian machines for `kontiki init` and `kontiki join`. Both package files are in root's home directory.
+
+The machines have the packages' dependencies, a journal, and a default route that leads nowhere. They share /srv.
+"""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import time
+import uuid
+from pathlib import Path
+
+from machines import ENDPOINT, HERE, Failed, Machine, call, wait_for, write_image
+from packages import busybox, installed_version, kontiki_package, kubernetes_package
+from scenarios import check, read_pages, section_text
+
+LAN = "192.168.10"
+DISK_SIZE = "20g"
+INSTALL = "apt-get install -y ./kontiki*.deb"
+IMPORT_BUSYBOX = "ctr --namespace k8s.io image import busybox.tar"
+# Containers in a test machine can neither lower their OOM score nor load AppArmor profiles.
+CRI_SECTION = '[plugins."io.containerd.grpc.v1.cri"]\n'
+CRI_SETTINGS = "    restrict_oom_score_adj = true\n    disable_apparmor = true\n"
+
+
+class BlankMachine(Machine):
+    """Has the address LAN.HOST. The router is LAN.254."""
+
+    def __init__(self, site: "Site", name: str, host: int, lan: str) -> None:
+        self.network = site
+        self.name = name
+        self.host = host
+        self.address = f"{lan}.{host}"
+        self.router = f"{lan}.254"
+        self.disk = site.work / name
+
+        self.disk.mkdir()
+        call("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE}", "tmpfs", self.disk)
+        call("cp", "-a", Path(os.environ["BLANK_ROOT"], "var/lib"), self.disk)
+        (self.disk / "upper/etc").mkdir(parents=True)
+        (self.disk / "upper/etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
+        call("ip", "address", "replace", f"{self.router}/24", "dev", "lan")
+        self.switch_on()
+        self.write("/etc/resolv.conf", f"nameserver {self.router}")
+        self.run(IMPORT_BUSYBOX)
+
+    @property
+    def is_on(self) -> bool:
+        return self.process.poll() is None
+
+    def switch_on(self) -> None:
+        self.boot()
+        self.run(
+            f"echo 0 >/proc/sys/net/ipv4/ip_forward; ip link set lo up; ip address add {self.address}/24 dev eth0\n"
+            f"ip link set eth0 up; ip route add default via {self.router}"
+        )
+        wait_for(f"systemd on {self.name}", lambda: self.run("systemctl start machine.target; echo started"))
+        self.run("systemctl start --no-block multi-user.target; systemctl start containerd")
+
+    def path(self, path: str) -> Path:
+        """Where this process sees one of the machine's files. The path must contain no absolute symbolic link."""
+        return Path(f"/proc/{self.init}/root{path}")
+
+    def run_in_terminal(self, command: str, typed: str = "") -> str:
+        script = f"script --quiet --return --command {shlex.quote(command)} /dev/null"
+        return self.run(f"printf %s {shlex.quote(typed)} | SHELL=/bin/bash {script}").replace("\r", "")
+
+    def fail(self, command: str, *causes: str) -> str:
+        """Runs a command that must fail and name these causes."""
+        output = self.run(f"if {command}; then echo 'the command should have failed'; exit 1; fi")
+        for cause in causes:
+            check(cause in output, f"`{command}` names {cause!r}:\n{output}")
+        return output
+
+    def reject(self, command: str, *causes: str) -> str:
+        """Like `fail`, for a command that must also leave the machine untouched."""
+        before = self.fingerprint()
+        output = self.fail(command, *causes)
+        self.check_unchanged(before)
+        return output
+
+    def fingerprint(self) -> set[str]:
+        """The configuration files, state directories, service invocations, routes and firewall tables."""
+        output = self.run(
+            "find /etc /opt /root /usr/local ! -type d ! -path '/root/.kube/cache/*' -printf '%p %s %m %T@\\n'\n"
+            "ls -d /var/lib/*; ip route; nft list tables\n"
+            "systemctl show --property InvocationID --value containerd kontiki kontiki-{kubelet,kube-proxy,pod-network}"
+        )
+        return set(output.splitlines())
+
+    def check_unchanged(self, fingerprint: set[str]) -> None:
+        changes = fingerprint ^ self.fingerprint()
+        check(not changes, f"{self.name} is unchanged: {sorted(changes)}")
+
+    def logs(self) -> str:
+        return self.run(
+            "for unit in $(systemctl list-units --plain --no-legend 'kontiki*' containerd.service | cut -d' ' -f1); do\n"
+            "  journalctl --quiet --lines 10 --unit $unit | cut -c -400\ndone"
+        )
+
+
+class Site:
+    """The machines of a scenario, and their Ethernet segment."""
+
+    def __init__(self, work: Path, kontiki: Path) -> None:
+        self.work = work
+        self.kontiki = kontiki
+        self.files = work / "files"
+        self.machines: dict[str, BlankMachine] = {}
+        self.began = time.monotonic()
+        # What a step leaves for later steps.
+        self.notes = {}
+
+        root = Path(os.environ["BLANK_ROOT"])
+        os.environ["SYSTEM_LAYERS"] = str(root)
+        call("mount", "-t", "tmpfs", "tmpfs", work)
+        call("ip", "link", "set", "lo", "up")
+        call("ip", "link", "add", "lan", "up", "address", "02:00:00:00:00:fe", "type", "bridge")
+
+        (work / "shared").mkdir()
+        shutil.copytree(HERE / "blank-files", self.files)
+        for directory in ("root", "etc/containerd", "usr/local/bin"):
+            (self.files / directory).mkdir(parents=True)
+        config = "etc/containerd/config.toml"
+        (self.files / config).write_text((root / config).read_text().replace(CRI_SECTION, CRI_SECTION + CRI_SETTINGS))
+        shutil.copy(busybox(), self.files / "usr/local/bin")
+        write_image(self.files / "root/busybox.tar", ["docker.io/library/busybox:1"], [busybox()])
+        shutil.copy(kubernetes_package(installed_version()), self.files / "root")
+        kontiki_package(kontiki, self.files / "root")
+
+    def __getitem__(self, name: str) -> BlankMachine:
+        return self.machines[name]
+
+    def say(self, text: str) -> None:
+        print(f"{time.monotonic() - self.began:4.0f}s {text}")
+
+    def add(self, name: str, host: int, lan: str = LAN, install: bool = True) -> BlankMachine:
+        """Starts a blank machine, in place of any machine with that name."""
+        self.destroy(name)
+        machine = self.machines[name] = BlankMachine(self, name, host, lan)
+        if install:
+            machine.run(INSTALL)
+        return machine
+
+    def destroy(self, *names: str) -> None:
+        for name in set(names) & set(self.machines):
+            machine = self.machines.pop(name)
+            if machine.is_on:
+                machine.switch_off()
+            call("umount", "--lazy", machine.disk)
+            machine.disk.rmdir()
+
+    def running(self) -> list[BlankMachine]:
+        return [machine for _, machine in sorted(self.machines.items()) if machine.is_on]
+
+    def admin(self) -> BlankMachine:
+        """The first running replica."""
+        for machine in self.running():
+            if machine.path("/var/lib/kontiki/admin.kubeconfig").exists():
+                return machine
+        raise Failed("no replica is running")
+
+    def kubectl(self, command: str) -> str:
+        return self.admin().run(f"kubectl {command}")
+
+    def get(self, what: str):
+        return json.loads(self.kubectl(f"get {what} --request-timeout 20s -o json"))
+
+    def apply(self, manifest: dict) -> None:
+        self.kubectl(f"apply -f - <<'END'\n{json.dumps(manifest)}\nEND")
+
+    def join_command(self, token_flags: str = "") -> str:
+        return printed_joins(self.admin().run_in_terminal(f"kontiki token create {token_flags}"))[0]
+
+    def create_cluster(self, replicas: int, init_flags: str = f"--virtual-ip {ENDPOINT}") -> None:
+        """Replaces all machines with a new cluster."""
+        self.destroy(*self.machines)
+        self.add("n1", 1).run(f"kontiki init {init_flags}")
+        for host in range(2, replicas + 1):
+            self.add(f"n{host}", host).run(self.join_command())
+
+    def follow(self, page: str, heading: str, words: dict[str, str] | None = None) -> int:
+        """Types a section's commands into terminals, and returns their number. TOKEN is the last token that was printed."""
+        count = 0
+        for names, block in code_blocks(page, heading):
+            for name in names.split():
+                for line in block.replace("\\\n", "").splitlines():
+                    self.say(f"{name}: {line}")
+                    count += 1 + line.count(" && ")
+                    for word, value in {"TOKEN": self.notes.get("token", ""), **(words or {})}.items():
+                        line = line.replace(word, value)
+                    self.notes["output"] = self[name].run_in_terminal(line)
+                    if printed := re.search(r"kontiki join .*--token (\S+)", self.notes["output"]):
+                        self.notes["token"] = printed[1]
+        return count
+
+
+def code_blocks(page: str, heading: str) -> list[tuple[str, str]]:
+    """The machine names and the commands of each shell block in a section."""
+    blocks = re.findall(r"^```sh ([nw\d ]+)\n(.*?)^```", section_text(read_pages(page), heading), re.MULTILINE | re.DOTALL)
+    check(blocks, f"{heading} has commands")
+    return blocks
+
+
+def printed_joins(output: str) -> list[str]:
+    commands = re.findall(r"kontiki join --.*", output)
+    check(commands, f"a join command is printed:\n{output}")
+    return commands

@@ -1,0 +1,115 @@
+"""Tests docs/operations/nodes.md and add-ons.md on a single machine."""
+
+import json
+import socket
+import ssl
+
+from blank import Site
+from machines import wait_for
+from scenarios import check
+from workloads import check_new_pods, host_port_answers, pod_reaches, within_a_minute
+
+CTR = "ctr --namespace k8s.io"
+CA = "/var/lib/kontiki/pki/ca.crt"
+
+
+def install(site: Site) -> None:
+    site.create_cluster(1)
+    check_new_pods(site, "n1")
+    log = site["n1"].run("journalctl --unit kontiki-node-repair --unit kontiki-pod-network")
+    check("error" not in log and "restarting" not in log, log)
+
+
+def empty_tables(site: Site) -> None:
+    """Unlike after a reload, the chains still exist."""
+    n1 = site["n1"]
+    n1.run("nft flush table ip kube-proxy; nft flush table ip kontiki-pods; iptables --table nat --flush")
+    within_a_minute(site, "the rules return", lambda: host_port_answers(n1) and pod_reaches(site, "n1", "n1"))
+    wait_for("masquerading", lambda: "masquerade" in n1.run("nft list table ip kontiki-pods"))
+
+
+def delete_images(site: Site) -> None:
+    n1 = site["n1"]
+    listing = f"{CTR} images list --quiet | grep -e pause -e coredns"
+    images = n1.run(listing)
+    n1.run(f"{listing} | xargs {CTR} images remove")
+    within_a_minute(site, "the images return", lambda: n1.run(listing) == images)
+
+
+def change_name_server(site: Site) -> None:
+    """The new name server runs on the machine itself."""
+    n1 = site["n1"]
+    n1.run(
+        "echo 'printer.office.test 192.0.2.7' >/etc/dnsd.conf\n"
+        f"systemd-run busybox dnsd -i {n1.address}\n"
+        f"printf 'nameserver %s\\n' 127.0.0.53 {n1.address} >/etc/resolv.conf"
+    )
+    lookup = "exec on-n1 -- busybox nslookup -type=a printer.office.test"
+    within_a_minute(site, "pods use the new name server", lambda: "192.0.2.7" in site.kubectl(lookup))
+
+
+def override_kubelet_field(site: Site) -> None:
+    site["n1"].run("echo 'systemReserved: {memory: 700Mi}' >>/etc/kontiki/kubelet.yaml; systemctl restart kontiki-kubelet")
+    config = "get --raw /api/v1/nodes/n1/proxy/configz"
+    wait_for("the operator's reservation", lambda: '"systemReserved":{"memory":"700Mi"}' in site.kubectl(config))
+
+
+def rotate_ca(site: Site) -> None:
+    n1 = site["n1"]
+    old_ca = n1.run(f"openssl x509 -in {CA}")
+    n1.run("kontiki rotate start ca")
+    wait_for("the new CA", lambda: n1.run(f"openssl x509 -in {CA}") != old_ca)
+    context = ssl.create_default_context(cadata=n1.run(f"openssl x509 -in {CA}"))
+
+    def kubelet_has_new_certificate() -> bool:
+        try:
+            with socket.create_connection((n1.address, 10250), timeout=10) as connection:
+                context.wrap_socket(connection, server_hostname=n1.address).close()
+        except OSError:
+            return False
+        return True
+
+    wait_for("a serving certificate from the new CA", kubelet_has_new_certificate)
+    site.kubectl("rollout restart --namespace kube-system daemonset/coredns")
+    site.kubectl("rollout status --namespace kube-system --timeout=5m daemonset/coredns")
+    check_new_pods(site, "n1")
+
+
+def replace_pod_network(site: Site) -> None:
+    """Installs a bridge network as flannel does: a plugin in /opt/cni/bin, and a configuration with the Node's podCIDR."""
+    n1 = site["n1"]
+    n1.run("kontiki settings set --disable pod-network; kontiki join")
+    leftovers = n1.run("ip route show proto 244; ls /etc/cni/net.d; nft list tables | grep kontiki || true")
+    check(not leftovers, leftovers)
+    n1.switch_off()
+    n1.switch_on()
+    wait_for("the plugin directory", lambda: n1.run("cp /opt/cni/bin/bridge /opt/cni/bin/add-on"))
+    wait_for("the API", lambda: site.get("node n1"))
+
+    addresses = {"type": "host-local", "subnet": site.get("node n1")["spec"]["podCIDR"]}
+    plugins = [
+        {"type": "add-on", "isDefaultGateway": True, "hairpinMode": True, "ipam": addresses},
+        {"type": "portmap", "capabilities": {"portMappings": True}},
+    ]
+    n1.write("/etc/cni/net.d/10-add-on.conflist", json.dumps({"cniVersion": "0.3.1", "name": "add-on", "plugins": plugins}))
+    check_new_pods(site, "n1")
+
+
+def turn_off_dns_and_kube_proxy(site: Site) -> None:
+    n1 = site["n1"]
+    n1.run("kontiki settings set --disable dns,kube-proxy; kontiki join")
+    n1.fail("kubectl get --namespace kube-system daemonset/coredns", "NotFound")
+    n1.fail("nft list table ip kube-proxy", "No such file")
+    n1.fail("systemctl is-active kontiki-kube-proxy")
+
+
+STEPS = [
+    install,
+    empty_tables,
+    delete_images,
+    change_name_server,
+    override_kubelet_field,
+    rotate_ca,
+    replace_pod_network,
+    turn_off_dns_and_kube_proxy,
+]
