@@ -242,7 +242,9 @@ async fn check_token(server: &Server, token: &Token) -> Result<View> {
             error => ApiError::unavailable(error.to_string()),
         })?;
     let has_authority = token.authority(authority(server)?.as_bytes()).is_ok_and(|found| found.is_some());
-    if !has_authority || !view.get(token.key().as_str()).is_some_and(|record| token.is(record)) {
+    let is_revoked =
+        token.role() == TokenRole::Worker && join_tokens::bootstrap::find_secret(&view, token.id()).is_none();
+    if !has_authority || is_revoked || !view.get(token.key().as_str()).is_some_and(|record| token.is(record)) {
         return Err(unknown_token());
     }
     if keys::try_current(server, &view)?.is_some_and(|rotation| rotation.is_emergency()) {

@@ -62,7 +62,9 @@ impl ClusterApi for ClusterClient {
     fn discover(&self, server: &str, token: &Token) -> Result<ClusterInfo> {
         let info = match send_with_token(server, token, Method::GET, JOIN_INFO_PATH, Vec::new()) {
             // An older version doesn't know the path, and so takes the join token for an invalid bearer token.
-            Err(error) if error_response(&error).is_some_and(|failed| failed.message == "Unauthorized") => {
+            Err(error)
+                if error_response(&error).is_some_and(|failed| failed.to_string().starts_with("Unauthorized")) =>
+            {
                 return Err(error.context(format!("{TOO_OLD}, so use `kontiki serve --join`")));
             }
             response => decode_info(response?)?,
@@ -131,8 +133,8 @@ fn send_with_token(server: &str, token: &Token, method: Method, path: &str, body
 }
 
 fn is_already_exists(error: &anyhow::Error) -> bool {
-    let status = error_response(error).and_then(|failed| failed.status.as_ref());
-    status.is_some_and(|status| status["reason"] == "AlreadyExists")
+    let conflict = error_response(error).filter(|failed| failed.code == StatusCode::CONFLICT);
+    conflict.is_some_and(|failed| failed.to_string().contains("already exists"))
 }
 
 /// Validates what the server has sent, because this machine will write it into files and paths as root.

@@ -2,13 +2,15 @@
 //!
 //! A worker's join token and its bootstrap token are created and deleted in one transaction, and expire together.
 
+use std::sync::Arc;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kontiki_api::discovery::Registry;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::Time;
-use kontiki_pki::join_token::{Token, bootstrap_id};
-use kontiki_storage::{Transaction, View};
+use kontiki_pki::join_token::{Token, TokenRole, bootstrap_id, stored_role};
+use kontiki_storage::{Record, Transaction, View};
 use kontiki_store::internal::{self, MANAGER};
 use serde_json::{Value, json};
 
@@ -84,20 +86,16 @@ pub(super) fn create(
     }
     for object in worker_permissions().chain([secret]) {
         if internal::find(registry, view, &object)?.is_none() {
-            append(transaction, internal::create(registry, object, MANAGER)?);
+            let creation = internal::create(registry, object, MANAGER)?;
+            transaction.conditions.extend(creation.conditions);
+            transaction.writes.extend(creation.writes);
         }
     }
     Ok(())
 }
 
-/// Adds the deletion of a worker token's Secret to the transaction that deletes the token.
-pub(super) fn delete(view: &View, token_id: &str, transaction: &mut Transaction) {
-    if let Some(secret) = view.get(&format!("secrets/kube-system/bootstrap-token-{}", bootstrap_id(token_id))) {
-        append(transaction, internal::delete(secret));
-    }
-}
-
-fn append(transaction: &mut Transaction, other: Transaction) {
-    transaction.conditions.extend(other.conditions);
-    transaction.writes.extend(other.writes);
+/// The Secret of the stored token with this ID, if that is a worker's token. A revocation may have deleted the Secret.
+pub(crate) fn find_secret<'v>(view: &'v View, token_id: &str) -> Option<&'v Arc<Record>> {
+    let secret = view.get(&format!("secrets/kube-system/bootstrap-token-{}", bootstrap_id(token_id)));
+    secret.filter(|_| stored_role(view, token_id) == Some(TokenRole::Worker))
 }

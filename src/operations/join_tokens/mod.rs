@@ -16,8 +16,7 @@ use kontiki_base::setup::WORKER_TOKENS_PATH;
 use kontiki_pki::join_token::{self, Token, TokenRole};
 use kontiki_resources::respond::Body;
 use kontiki_server::paths::pretty;
-use kontiki_storage::{View, level};
-use kontiki_store::internal;
+use kontiki_storage::{Key, Transaction, View, Write, level};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -98,11 +97,15 @@ async fn list(server: &Server) -> Result<Value> {
 pub(crate) async fn delete(server: &Server, id: &str) -> Result<()> {
     let delete_token = |view: &View| {
         let unknown = || ApiError::new(404, "NotFound", format!("token {id:?} not found"));
-        let mut transaction = internal::delete(view.get(join_token::key(id).as_str()).ok_or_else(unknown)?);
-        if join_token::stored_role(view, id) == Some(TokenRole::Worker) {
-            bootstrap::delete(view, id, &mut transaction);
-        }
-        Ok((transaction, ()))
+        let key = &view.get(join_token::key(id).as_str()).ok_or_else(unknown)?.key;
+        Ok((Transaction { conditions: vec![keys::unchanged(view, key.as_str())], writes: deletions(view, key) }, ()))
     };
     keys::transact(server, None, delete_token).await.map(drop)
+}
+
+/// The writes that delete a stored token, and its bootstrap token if it has one.
+pub(crate) fn deletions(view: &View, key: &Key) -> Vec<Write> {
+    let secret = key.as_str().split_once('/').and_then(|(_, id)| bootstrap::find_secret(view, id));
+    let keys = [key].into_iter().chain(secret.map(|secret| &secret.key));
+    keys.map(|key| Write::Delete { key: key.clone() }).collect()
 }

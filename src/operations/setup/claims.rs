@@ -20,7 +20,7 @@ const LIFETIME_MINUTES: u64 = 10;
 const MAX_CLAIMS: usize = 1000;
 
 pub(crate) async fn claim_name(server: &Server, claim: &NameClaim) -> Result<()> {
-    let NameClaim { name, address, is_replacement } = claim;
+    let NameClaim { name, address, .. } = claim;
     if !names::dns_subdomain(name).is_empty() {
         return Err(ApiError::bad_request(format!("{name:?} is not a valid node name")));
     }
@@ -28,7 +28,7 @@ pub(crate) async fn claim_name(server: &Server, claim: &NameClaim) -> Result<()>
     let key = format!("{PREFIX}{name}");
     let decide = |view: &View| {
         inheritable(server, view)?;
-        if !is_replacement && let Some(owner) = other_owner(view, &server.context.replica.members(), claim)? {
+        if let Some(owner) = other_owner(view, &server.context.replica.members(), claim)? {
             return Err(conflict(format!("the name {name} belongs to {owner}: use another --name")));
         }
         if view.get(&key).is_none() && view.count(PREFIX) >= MAX_CLAIMS {
@@ -53,10 +53,13 @@ pub(super) fn release_fulfilled(view: &View, members: &[MemberInfo]) -> Transact
     let mut transaction = Transaction::default();
     for claim in view.prefix(PREFIX) {
         let name = claim.key.as_str().trim_start_matches(PREFIX);
+        // A Node that predates the claim belongs to the machine that is being replaced.
+        let has_new_node = view.kept(&format!("nodes/{name}")).is_some_and(|node| node.modified() > claim.modified);
         let addresses = match voter_address(members, name) {
             Some(peer_address) => Vec::from_iter(ip_of(peer_address)),
             // The claim of an undecodable Node stays until it expires.
-            None => nodes::named(view, name).ok().flatten().unwrap_or_default().addresses,
+            None if has_new_node => nodes::named(view, name).ok().flatten().unwrap_or_default().addresses,
+            None => continue,
         };
         if addresses.iter().any(|address| claim.value == address.to_string()) {
             transaction.conditions.push(unchanged(view, claim.key.as_str()));
@@ -72,19 +75,21 @@ fn voter_address<'a>(members: &'a [MemberInfo], name: &str) -> Option<&'a str> {
 
 /// Describes the machine at another address that has the name, if there is one.
 fn other_owner(view: &View, members: &[MemberInfo], claim: &NameClaim) -> Result<Option<String>> {
+    let earlier = view.get(&format!("{PREFIX}{}", claim.name)).filter(|record| record.expires_at > Some(unix_now()));
+    if let Some(rival) = earlier.filter(|record| record.value != claim.address.to_string()) {
+        let address = String::from_utf8_lossy(&rival.value);
+        return Ok(Some(format!(
+            "the machine at {address}, which began to join less than {LIFETIME_MINUTES} minutes ago"
+        )));
+    }
+    if claim.is_replacement {
+        return Ok(None);
+    }
+
     if let Some(peer_address) = voter_address(members, &claim.name) {
         return Ok((ip_of(peer_address) != Some(claim.address)).then(|| format!("the member at {peer_address}")));
     }
-
     let addresses = nodes::named(view, &claim.name)?.unwrap_or_default().addresses;
-    if let Some(first) = addresses.first() {
-        return Ok((!addresses.contains(&claim.address)).then(|| format!("the node at {first}")));
-    }
-
-    let earlier = view.get(&format!("{PREFIX}{}", claim.name)).filter(|record| record.expires_at > Some(unix_now()));
-    let address = earlier.map(|record| String::from_utf8_lossy(&record.value));
-    let other = address.filter(|address| *address != claim.address.to_string());
-    Ok(other.map(|address| {
-        format!("the machine at {address}, which began to join less than {LIFETIME_MINUTES} minutes ago")
-    }))
+    let other = addresses.first().filter(|_| !addresses.contains(&claim.address));
+    Ok(other.map(|address| format!("the node at {address}")))
 }

@@ -10,6 +10,7 @@ mod record;
 use http::request::Parts;
 use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_backup::location::cipher::Key;
 use kontiki_base::request::Query;
 use kontiki_base::setup::{BackupKey, ClusterInfo, MemberSummary, NODE_SETTINGS_PATH, SETTINGS_PATH};
 use kontiki_limits::compute;
@@ -47,7 +48,7 @@ pub async fn maintain(server: &Server) -> Result<()> {
     let next_update = |view: &View| {
         record::update_members(view, replica).unwrap_or_else(|| claims::release_fulfilled(view, &replica.members()))
     };
-    if replica.is_leader() && !next_update(&replica.store().view()).writes.is_empty() {
+    if replica.is_leader() && replica.has_quorum() && !next_update(&replica.store().view()).writes.is_empty() {
         keys::transact(server, None, |view| Ok((next_update(view), ()))).await?;
     }
     Ok(())
@@ -64,7 +65,7 @@ pub(crate) async fn describe_to(server: &Server, view: &View, role: TokenRole) -
         info.nodes.clear();
     }
     if settings.backup.is_some() {
-        info.backup_key = backup_key(server).await;
+        info.backup_key = backup_key(server, view).await;
     }
     Ok(ClusterInfo { settings: Some(settings), ..info })
 }
@@ -80,7 +81,7 @@ async fn describe(server: &Server, view: &View) -> Result<ClusterInfo> {
         generation: record.as_ref().map_or(0, |record| record.generation),
         needs_adoption: record.as_ref().is_some_and(|record| record.cluster != replica.cluster()),
         settings: record.map(|record| record.settings),
-        nodes: compute::run(move || nodes::all(&view)).await?,
+        nodes: compute::run(move || nodes::all(&view)).await,
         members: members(replica).await,
         backup_key: None,
     })
@@ -100,12 +101,16 @@ async fn members(replica: &Replica) -> Vec<MemberSummary> {
     summaries.collect()
 }
 
-/// This replica's backup key. Without one, the operator has to give the key to the joining replica.
-async fn backup_key(server: &Server) -> Option<BackupKey> {
+/// This replica's backup key, unless it is revoked. Without one, the operator has to give a key to the joining replica.
+async fn backup_key(server: &Server, view: &View) -> Option<BackupKey> {
     let path = server.keys.in_use.load().backup_key_file.clone()?;
+    let read = move || anyhow::Ok((Key::read(&path)?.fingerprint(), kontiki_pki::text::read(&path)?));
     // The file may be on a mount that hangs.
-    let key = tokio::task::spawn_blocking(move || kontiki_pki::text::read(&path)).await.ok()?;
-    key.inspect_err(|error| tracing::warn!(%error, "can't read the backup key for a joining replica"))
-        .ok()
-        .map(BackupKey)
+    match tokio::task::spawn_blocking(read).await.ok()? {
+        Ok((fingerprint, text)) => (!keys::is_backup_key_revoked(view, &fingerprint)).then_some(BackupKey(text)),
+        Err(error) => {
+            tracing::warn!(error = format!("{error:#}"), "can't read the backup key for a joining replica");
+            None
+        }
+    }
 }

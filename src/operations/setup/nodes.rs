@@ -10,8 +10,15 @@ use serde_json::Value;
 
 const DEFAULT_LEASE_SECONDS: i64 = 40;
 
-pub(super) fn all(view: &View) -> Result<Vec<NodeSummary>> {
-    view.scan("nodes/").map(|node| summarize(view, &decode_stored(&node.open())?)).collect()
+/// An undecodable Node keeps its name and counts as alive, so that it blocks only its own replacement.
+pub(super) fn all(view: &View) -> Vec<NodeSummary> {
+    let summaries = view.scan("nodes/").map(|kept| {
+        decode_stored(&kept.open()).and_then(|node| summarize(view, &node)).unwrap_or_else(|_| {
+            let name = kept.key().as_str().trim_start_matches("nodes/").to_owned();
+            NodeSummary { name, is_alive: true, ..NodeSummary::default() }
+        })
+    });
+    summaries.collect()
 }
 
 pub(super) fn named(view: &View, name: &str) -> Result<Option<NodeSummary>> {

@@ -13,13 +13,13 @@ use kontiki_pki::join_token;
 use kontiki_pki::rotation::keyring::Keyring;
 use kontiki_pki::rotation::machine::planned;
 use kontiki_pki::rotation::{Rotation, generate};
-use kontiki_storage::{Transaction, Write};
+use kontiki_storage::Transaction;
 use tokio::task::spawn_blocking;
 
 use super::foreign;
 use super::record::{self, change, read_latest, refused};
-use crate::Server;
 use crate::keys::{checklist, conflict, holders};
+use crate::{Server, join_tokens};
 
 /// Starts rotating the keys named by the `key` parameters.
 pub(super) async fn start(server: &Arc<Server>, caller: &Credential, query: &Query, waived: Vec<String>) -> Result<()> {
@@ -73,7 +73,7 @@ pub(super) async fn finish(server: &Arc<Server>, caller: &Credential, waived: Ve
             let is_retired = planned::finish(next, *kind, members);
             if is_retired && *kind == Kind::Ca {
                 let obsolete_tokens = join_token::of_other_authorities(view, &next.slots[kind].new);
-                transaction.writes.extend(obsolete_tokens.map(|key| Write::Delete { key }));
+                transaction.writes.extend(obsolete_tokens.flat_map(|key| join_tokens::deletions(view, &key)));
             }
         }
         Ok(transaction)
