@@ -129,7 +129,7 @@ fn runbook_works_on_fresh_machines() {
         (name.to_owned(), network.start(name, host, &files))
     };
     let document = read_pages(&[
-        "deploy/README.md",
+        "docs/reference/manual-install.md",
         "docs/operations/members.md",
         "docs/operations/upgrade.md",
         "docs/disaster-recovery/backup.md",
@@ -168,7 +168,7 @@ fn runbook_works_on_fresh_machines() {
     reaches(&runbook, VIRTUAL);
     kubectl(&runbook, VIRTUAL, "get configmap kept");
 
-    runbook.follow("Add a replica", None);
+    runbook.follow("Add a replica manually", None);
     runbook.follow("Upgrade the package", None);
     let serial = "sha256sum /var/lib/kontiki/pki/apiserver.crt";
     let before = runbook.machines["n1"].run(serial);
@@ -190,7 +190,7 @@ fn runbook_works_on_fresh_machines() {
     network.unplug("n3");
     kubectl(&runbook, BALANCER, "get configmap kept");
     drop(runbook.machines.remove("n3"));
-    runbook.follow("Replace a machine", None);
+    runbook.follow("Replace a machine manually", None);
     runbook.machines.extend([start("n3", 3)]);
     runbook.follow("Install three replicas", Some("n3"));
     voters(&runbook, 3);
@@ -247,6 +247,25 @@ fn runbook_for_a_witness_works_on_fresh_machines() {
     runbook.machines["n2"].run_until("kontiki token create", "Valid until");
 }
 
+/// Switches a single replica on and off, and trips the guards with the real status.
+fn check_fast_failover_switch(machine: &Machine) {
+    let rejects = |mode: &str, cause: &str| {
+        machine
+            .run(&format!("if kontiki-fast-failover {mode} 2>error; then exit 1; fi; cat error; grep '{cause}' error"));
+    };
+    let toleration = "kontiki status -o yaml | grep -A1 default-unreachable-toleration-seconds:";
+
+    machine.run("echo 'mistyped: true' >>/etc/kontiki/kontiki.yaml");
+    rejects("on", "would fail to restart");
+    assert_eq!(machine.run("kontiki-fast-failover").trim(), "kubelet");
+
+    machine.run("sed -i /^mistyped/d /etc/kontiki/kontiki.yaml && kontiki-fast-failover on");
+    machine.run_until(toleration, "5");
+    machine.run("kontiki-fast-failover off");
+    machine.run_until(toleration, "300");
+    assert_eq!(machine.run("find /etc/systemd/system /etc/kubernetes -name '*fast-failover*'"), "");
+}
+
 #[test]
 #[ignore = "tests/system: needs root"]
 fn runbook_upgrades_and_uninstalls_a_single_replica() {
@@ -260,7 +279,8 @@ fn runbook_upgrades_and_uninstalls_a_single_replica() {
     let network = Network::new(Path::new(&system));
     let files: [(&Path, &str); 2] = [(&package, "/root/kontiki.deb"), (&kubectl, "/usr/local/bin/kubectl")];
     let machines = [("n1".to_owned(), network.start("n1", 1, &files))];
-    let document = read_pages(&["deploy/README.md", "docs/operations/upgrade.md", "docs/operations/uninstall.md"]);
+    let document =
+        read_pages(&["docs/reference/manual-install.md", "docs/operations/upgrade.md", "docs/operations/uninstall.md"]);
     let mut runbook = Runbook { blocks: blocks(&document), machines: machines.into(), token: String::new() };
 
     runbook.follow("Install three replicas", Some("n1"));
@@ -275,6 +295,9 @@ fn runbook_upgrades_and_uninstalls_a_single_replica() {
     n1.run("kubectl --kubeconfig /var/lib/kontiki/admin.kubeconfig get configmap kept");
     n1.run("kontiki snapshot status before-upgrade.snapshot");
     n1.run("touch /etc/kontiki/backup.key");
+
+    check_fast_failover_switch(n1);
+    n1.run("if kontiki reset --yes --force --delete-data 2>error; then exit 1; fi; grep 'set up by' error");
 
     runbook.follow("Remove the package", None);
     let n1 = &runbook.machines["n1"];

@@ -1,6 +1,7 @@
 //! What a new user meets: `deploy/demo`, `kontiki kubeconfig`, the reports of commands, and the package with its docs.
 
 mod demo;
+mod follow_keys;
 mod kubeconfig;
 mod node_script;
 mod package;
