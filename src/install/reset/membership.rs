@@ -1,0 +1,197 @@
+//! Decides whether this machine's member may leave its cluster, and removes it.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+use kontiki_base::protocol::MEMBERS;
+use kontiki_console::describe;
+use serde::Deserialize;
+
+use crate::cluster::{ApiAddress, ClusterInfo, MemberSummary, is_rejection};
+use crate::machine::Machine;
+use crate::record::{Origin, Record, Role};
+use crate::step::{Effects, Task};
+use crate::{paths, units};
+
+/// How this machine relates to the cluster's membership.
+#[derive(Debug)]
+pub(super) enum Standing {
+    /// The machine is a worker, has no data, or has already left.
+    NoMember,
+    Member {
+        id: u64,
+        cluster: Box<ClusterInfo>,
+    },
+    /// The cluster has a member of this name, but it isn't running here. It may belong to a replacement.
+    Unproven,
+    /// No quorum of this machine's cluster has answered.
+    Unknown {
+        reason: String,
+    },
+}
+
+/// The membership change that the operator confirms.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Departure {
+    id: u64,
+    /// The last member can't be removed. It just stops.
+    pub is_last: bool,
+}
+
+/// What a replica records about its cluster in `pki/member-NAME.json`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct MemberFile {
+    cluster: String,
+    /// Peer addresses by name.
+    pub members: BTreeMap<String, String>,
+}
+
+/// A corrupt file names no cluster, and so matches none.
+pub(super) fn member_files(machine: &dyn Machine, pki_dir: &str) -> Result<Vec<MemberFile>> {
+    let mut files = Vec::new();
+    for name in machine.list(pki_dir)?.iter().filter(|name| name.starts_with("member-") && name.ends_with(".json")) {
+        let content = machine.read(&format!("{pki_dir}/{name}"))?.unwrap_or_default();
+        files.push(serde_json::from_slice(&content).unwrap_or_default());
+    }
+    Ok(files)
+}
+
+pub(super) fn has_data(machine: &dyn Machine) -> Result<bool> {
+    Ok(!machine.list(paths::RAFT_LOG_DIR)?.is_empty())
+}
+
+impl Standing {
+    pub fn find(effects: &Effects<'_>, record: &Record, is_resumed: bool) -> Result<Standing> {
+        let machine = effects.machine;
+        // The unit becomes active only once its member has a quorum, and a removed member exits.
+        let is_running = units::state(machine, units::REPLICA)? == "active";
+        // No machine can join a new cluster before its first member is established.
+        let may_have_peers = record.is_established || (record.origin != Origin::Founded && has_data(machine)?);
+        let may_be_member = is_running || (record.role.is_member() && may_have_peers && !is_resumed);
+        if !may_be_member {
+            return Ok(Standing::NoMember);
+        }
+
+        let cluster = match effects.cluster.info() {
+            Ok(cluster) => cluster,
+            Err(error) => return Ok(Standing::Unknown { reason: describe(&error) }),
+        };
+        if !is_own_cluster(machine, record, &cluster.id)? {
+            let reason = format!("the cluster {} has answered, but this machine's files don't name it", cluster.id);
+            return Ok(Standing::Unknown { reason });
+        }
+
+        let is_here = |member: &MemberSummary| is_running && member.peer_address == record.peer_address();
+        Ok(match cluster.members.iter().find(|member| member.name == record.name || is_here(member)) {
+            None => Standing::NoMember,
+            Some(member) if member.name == record.name && is_here(member) && member.is_reachable => {
+                Standing::Member { id: member.id, cluster: Box::new(cluster) }
+            }
+            Some(_) => Standing::Unproven,
+        })
+    }
+
+    pub fn departure(&self) -> Option<Departure> {
+        let Standing::Member { id, cluster } = self else { return None };
+        Some(Departure { id: *id, is_last: cluster.members.len() == 1 })
+    }
+
+    /// The reasons why only `--force` resets the machine, as sentences.
+    pub fn obstacles(&self, record: &Record) -> Vec<String> {
+        let name = &record.name;
+        match self {
+            Standing::NoMember => Vec::new(),
+            Standing::Member { id, cluster } => harm_of_leaving(record, *id, cluster),
+            Standing::Unproven => vec![format!(
+                "The cluster has a member {name}, but it isn't running on this machine at {}. Unless another machine \
+                 has replaced this one, run this on another replica: `kontiki member remove {name}`.",
+                record.peer_address()
+            )],
+            Standing::Unknown { reason } if record.role == Role::Witness => vec![format!(
+                "A witness needs an administrator's --kubeconfig to remove itself ({reason}). Without one, it is safe \
+                 to reset after you have run `kontiki member remove {name}` on a replica."
+            )],
+            Standing::Unknown { reason } => vec![format!(
+                "The cluster may need the vote or the data of {name}, because no quorum has answered ({reason}). If \
+                 the cluster still exists, start its other machines, and check `kontiki member list`."
+            )],
+        }
+    }
+}
+
+/// A restored copy of the cluster accepts the same credentials, so only the ID tells them apart.
+fn is_own_cluster(machine: &dyn Machine, record: &Record, id: &str) -> Result<bool> {
+    let files = member_files(machine, paths::PKI_DIR)?;
+    if files.is_empty() {
+        return Ok(matches!(&record.origin, Origin::Joined { cluster_id, .. } if cluster_id == id));
+    }
+    Ok(files.iter().any(|file| file.cluster == id))
+}
+
+/// The leader repeats the quorum check atomically. This one comes before the confirmation, and also works with `--dry-run`.
+fn harm_of_leaving(record: &Record, id: u64, cluster: &ClusterInfo) -> Vec<String> {
+    let name = &record.name;
+    let others = Vec::from_iter(cluster.members.iter().filter(|member| member.id != id));
+    if others.is_empty() {
+        return Vec::new();
+    }
+
+    let names = |members: &[&MemberSummary]| Vec::from_iter(members.iter().map(|member| &*member.name)).join(", ");
+    let voters = Vec::from_iter(others.iter().copied().filter(|member| member.is_voter));
+    let silent = Vec::from_iter(voters.iter().copied().filter(|member| !member.is_reachable));
+    let mut harm = Vec::new();
+    if voters.iter().all(|member| member.is_witness) {
+        harm.push(format!("{name} is the last voting replica. First remove the other members: {}.", names(&others)));
+    } else if 2 * silent.len() >= voters.len() {
+        harm.push(format!(
+            "Without {name}, the cluster would have no quorum. First start or remove the members that don't answer: {}.",
+            names(&silent)
+        ));
+    }
+
+    if cluster.settings.as_ref().is_some_and(|settings| settings.api_address == ApiAddress::Machine(record.address)) {
+        harm.push(format!(
+            "All nodes reach the API at this machine's address, {}. First change that with `kontiki settings set`.",
+            record.address
+        ));
+    }
+    harm
+}
+
+#[derive(Debug)]
+pub(super) struct Leave {
+    pub name: String,
+    pub departure: Departure,
+}
+
+impl Task for Leave {
+    fn describe(&self) -> String {
+        if self.departure.is_last {
+            format!("check that {} is still the only member", self.name)
+        } else {
+            format!("remove the member {}", self.name)
+        }
+    }
+
+    fn run(&self, effects: &Effects<'_>) -> Result<()> {
+        let Departure { id, is_last } = self.departure;
+        if is_last {
+            let members = effects.cluster.info()?.members;
+            ensure!(members.iter().all(|member| member.id == id), "another machine has joined the cluster meanwhile");
+            return Ok(());
+        }
+
+        // A member can exit before it responds to its own removal, so only the list counts.
+        effects.wait(|| {
+            if effects.cluster.info()?.members.iter().all(|member| member.id != id) {
+                return Ok(Ok(()));
+            }
+            match effects.cluster.delete(&format!("{MEMBERS}/{}", self.name)) {
+                Err(error) if is_rejection(&error) => Ok(Err(error)),
+                Err(error) => Err(error),
+                Ok(()) => bail!("the cluster hasn't confirmed the removal"),
+            }
+        })?
+    }
+}
