@@ -15,6 +15,7 @@ use kontiki_server::config::decode_providers;
 
 /// The name of the EncryptionConfiguration file in a restored data directory.
 const ENCRYPTION_FILE: &str = "encryption.yaml";
+const FLAGS_DIR: &str = "flags";
 
 /// Fails unless a replica would start with these keys and accept the clients of the cluster in `state`.
 pub(super) fn check(keys: &Credentials, state: &State) -> anyhow::Result<()> {
@@ -71,17 +72,37 @@ pub(super) fn unpack(keys: &Credentials, dir: &Path) -> anyhow::Result<Vec<Strin
     }
     kontiki_pki::unpack(dir, &keys.pki)?;
 
-    let dir = dir.join("flags");
     let mut flags = Vec::new();
-    // Accept only known flags, because anyone with the backup's encryption key can choose the names in it.
-    let known = [SIGNING_KEY_FLAG, "service-account-key-file", "client-ca-file"];
-    for (flag, contents) in known.into_iter().filter_map(|flag| Some((flag, keys.flags.get(flag)?))) {
+    for FlagFile { flag, path, content } in flag_files(keys, dir) {
+        let dir = dir.join(FLAGS_DIR);
         create_private_dir(&dir).with_context(|| dir.display().to_string())?;
-        for (index, content) in contents.iter().enumerate() {
-            let path = dir.join(format!("{flag}-{index}.pem"));
-            kontiki_pki::write(&path, content, 0o600)?;
-            flags.push(format!("--{flag}={}", path.display()));
-        }
+        kontiki_pki::write(&path, content, 0o600)?;
+        flags.push(format!("--{flag}={}", path.display()));
     }
     Ok(flags)
+}
+
+/// The names and values of the `kontiki serve` flags for all files that a restore would unpack.
+pub(super) fn serve_flags(keys: &Credentials, data_dir: &Path, pki_dir: &Path) -> Vec<(String, String)> {
+    let encryption = keys.encryption.as_ref().map(|_| ("encryption-provider-config", data_dir.join(ENCRYPTION_FILE)));
+    let files = flag_files(keys, pki_dir).into_iter().map(|file| (file.flag, file.path)).chain(encryption);
+    files.map(|(flag, path)| (flag.to_owned(), path.display().to_string())).collect()
+}
+
+/// A file that the cluster got through a flag.
+struct FlagFile<'k> {
+    flag: &'static str,
+    path: PathBuf,
+    content: &'k str,
+}
+
+fn flag_files<'k>(keys: &'k Credentials, pki_dir: &Path) -> Vec<FlagFile<'k>> {
+    let mut files = Vec::new();
+    // Accept only known flags, because anyone with the backup's encryption key can choose the names in it.
+    for flag in [SIGNING_KEY_FLAG, "service-account-key-file", "client-ca-file"] {
+        for (index, content) in keys.flags.get(flag).into_iter().flatten().enumerate() {
+            files.push(FlagFile { flag, path: pki_dir.join(FLAGS_DIR).join(format!("{flag}-{index}.pem")), content });
+        }
+    }
+    files
 }

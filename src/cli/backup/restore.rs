@@ -6,15 +6,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use kontiki_api::release::Release;
 use kontiki_api::time::Time;
 use kontiki_backup::credentials::Credentials;
 use kontiki_backup::restore::Restored;
 use kontiki_backup::state::{Keep, State};
 use kontiki_backup::text_of;
+use kontiki_base::records::internal;
+use kontiki_base::setup::{self, SetupRecord};
 use kontiki_console::describe;
 use kontiki_console::moment::moment;
+use kontiki_install::restore::Contents;
 use kontiki_raft::reserve;
 use kontiki_replica::data_dir::PathClaim;
+use kontiki_resources::release;
 use serde_json::json;
 
 use super::open::OpenBackup;
@@ -57,6 +62,9 @@ pub(super) struct Restore {
     /// Start the replica with `kontiki serve` after the restore
     #[arg(long)]
     serve: bool,
+    /// Write nothing, and describe the result for `kontiki init --restore`
+    #[arg(long, hide = true, conflicts_with = "serve")]
+    inspect: bool,
     /// Additional flags for `kontiki serve`
     #[arg(last = true, requires = "serve", value_name = "flags")]
     serve_flags: Vec<OsString>,
@@ -199,9 +207,58 @@ impl Restore {
     }
 }
 
+/// Makes the checks of a restore, and returns what `kontiki init` needs for its plan.
+fn inspect(flags: &Restore, at: Option<u64>, pki_dir: &Path) -> anyhow::Result<Contents> {
+    const MANUAL_STEPS: &str = "Use `kontiki backup restore`, as in docs/disaster-recovery/restore.md";
+    let backup = OpenBackup::new(&flags.source, &flags.encryption, &flags.progress)?;
+    let (mut state, keys) = flags.read(&backup, at, pki_dir)?;
+    let keys = flags.check_for_theft(&backup, &mut state, keys, pki_dir)?;
+    let keys = keys.with_context(|| format!("it has no usable CAs and keys. {MANUAL_STEPS}"))?;
+    flags.check_keys(Some(&keys), &state, pki_dir)?;
+
+    let setup_of = |state: &State| state.get(setup::KEY).map(internal::decode::<SetupRecord>).transpose();
+    let SetupRecord { settings, members, .. } =
+        setup_of(&state)?.with_context(|| format!("its cluster wasn't set up by `kontiki init`. {MANUAL_STEPS}"))?;
+
+    // Members that joined after the restore point have the same CA, so the restored cluster could fence them too.
+    let mut members = Vec::from_iter(members);
+    let successor = backup.successor(&flags.encryption)?;
+    for later in at.map(|_| &backup).into_iter().chain(&successor) {
+        match later.restore(None, Keep::Few).and_then(|latest| Ok(setup_of(&latest.state)?)) {
+            Ok(latest) => members.extend(latest.into_iter().flat_map(|latest| latest.members)),
+            Err(error) => eprintln!("warning: the cluster's latest members are unknown: {}", describe(&error)),
+        }
+    }
+
+    let release = state.get(release::CURRENT).map_or(Ok(Release::DEFAULT), release::read);
+    Ok(Contents {
+        cluster: format!("{:016x}", backup.repository.cluster),
+        time: restore_point(at, &state),
+        release: release.map_err(anyhow::Error::msg)?.to_string(),
+        settings,
+        former_members: members.into_iter().map(|(name, address)| (address, name)).collect(),
+        serve_flags: keys::serve_flags(&keys, &flags.data_dir, pki_dir),
+    })
+}
+
+/// The time of the restored state. Warns if it is earlier than requested.
+fn restore_point(at: Option<u64>, state: &State) -> String {
+    let time = text_of(at.map_or(state.time, |at| at.min(state.time)));
+    if at > Some(state.time) {
+        eprintln!("warning: the backup ends before --at. Any changes made after {time} are lost");
+    }
+    time
+}
+
 pub(super) fn run(flags: &Restore) -> anyhow::Result<()> {
     let Restore { source, data_dir, .. } = flags;
     let at = just_before(flags.at)?;
+    let pki_dir = flags.pki_dir.clone().unwrap_or_else(|| data_dir.join("pki"));
+    if flags.inspect {
+        println!("{}", json!(inspect(flags, at, &pki_dir)?));
+        return Ok(());
+    }
+
     let _claim = PathClaim::take(data_dir).context("--data-dir")?;
     // Reserve the directory first, so that no empty cluster can start in it after a failed restore.
     reserve(data_dir).context("--data-dir")?;
@@ -209,7 +266,6 @@ pub(super) fn run(flags: &Restore) -> anyhow::Result<()> {
     let (overview, _) = survey(&backup.repository, &backup.catalog)?;
     eprint!("{overview}");
 
-    let pki_dir = flags.pki_dir.clone().unwrap_or_else(|| data_dir.join("pki"));
     let (mut state, keys) = flags.read(&backup, at, &pki_dir)?;
     let keys = flags.check_for_theft(&backup, &mut state, keys, &pki_dir)?;
     let key_flags = keys.as_ref().map(|keys| keys::unpack(keys, &pki_dir)).transpose()?.unwrap_or_default();
@@ -219,10 +275,7 @@ pub(super) fn run(flags: &Restore) -> anyhow::Result<()> {
         keys.map_or(Ok(None), |keys| keys::unpack_encryption(&keys, data_dir))
     })?;
 
-    let time = text_of(at.map_or(state.time, |at| at.min(state.time)));
-    if at > Some(state.time) {
-        eprintln!("warning: the backup ends before --at. Any changes made after {time} are lost");
-    }
+    let time = restore_point(at, &state);
     let (text, mut report) =
         flags.cluster.restore(state, data_dir, &encryption_at_rest.create(data_dir)?, &flags.progress)?;
 
