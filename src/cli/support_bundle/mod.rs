@@ -1,13 +1,15 @@
 //! `kontiki support-bundle`: one archive that describes the cluster, to attach to a bug report.
 //!
-//! `collect` asks the members, and `archive` writes the result. Members redact their own diagnostics. This command applies the
-//! same rules (`kontiki_operations::diagnostics::redact`) to everything else, including its own error messages.
+//! `collect` asks the members, `machine` checks this machine, and `archive` writes the result. Members redact their own diagnostics.
+//! This command applies the same rules ([`Redactor`]) to everything else, including its own error messages.
 
 mod archive;
 mod collect;
+mod machine;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -15,7 +17,9 @@ use clap::Args;
 use kontiki_api::time::Time;
 use kontiki_arguments::OutputFile;
 use kontiki_console::connection::ConnectionFlags;
+use kontiki_console::describe;
 use kontiki_console::output::OutputFlag;
+use kontiki_operations::diagnostics::redact::Redactor;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -24,7 +28,8 @@ use crate::status::size;
 #[derive(Args)]
 #[command(
     after_help = "The bundle has the status and `top`, and each member's metrics, settings, certificate dates and recent \
-    log. It contains no keys, tokens or object contents, but it does name hosts, users and objects. It needs no quorum. Its \
+    log. On a cluster machine, it also has the host checks and the state of the systemd units. \
+    It contains no keys, tokens or object contents, but it does name hosts, users and objects. It needs no quorum. Its \
     manifest.json says what is missing and why.\n\n\
     Examples:\n  \
     kontiki support-bundle\n  \
@@ -81,8 +86,20 @@ pub fn run(flags: SupportBundleFlags) -> anyhow::Result<()> {
     file.reject_terminal()?;
     file.check_writable("can't write")?;
 
-    let cluster = flags.connection.cluster()?;
-    let mut bundle = kontiki_console::block_on(collect::collect(&cluster, flags.timeout))?;
+    let machine_files = machine::start(flags.timeout);
+    let cluster = flags.connection.cluster();
+    let collected = cluster.and_then(|cluster| kontiki_console::block_on(collect::collect(&cluster, flags.timeout)));
+    let mut bundle = machine::finish(machine_files, flags.timeout);
+
+    // The machine's files may explain why the cluster is unreachable, but they alone must not replace an earlier bundle.
+    let outcome = collected.map(|cluster_files| bundle.merge(cluster_files));
+    if let Err(error) = &outcome {
+        if bundle.files.is_empty() || file.path().is_some_and(Path::is_file) {
+            return outcome;
+        }
+        bundle.add_missing("members/", Redactor::default().text(&describe(error)));
+    }
+
     let manifest = json!({
         "createdAt": now.to_string(),
         "createdBy": format!("kontiki {}", *crate::version::LINE),
@@ -99,5 +116,5 @@ pub fn run(flags: SupportBundleFlags) -> anyhow::Result<()> {
     let summary = format!("Wrote {} files to {file} ({}).\n", bundle.files.len(), size(bytes.len() as f64));
     let report = json!({"file": file.to_string(), "bytes": bytes.len(), "missing": bundle.missing});
     flags.output.print_beside(&file, &summary, &report);
-    Ok(())
+    outcome
 }
