@@ -1,0 +1,78 @@
+//! Checks that the parts of an installed machine are running, and that nothing has removed their routes and rules.
+
+use super::facts::{query, read, units};
+use super::{Check, Facts, Intent, PeerKind, Problem};
+use crate::machine::Machine;
+use crate::node::POD_NETWORK_TABLE;
+use crate::units::{KUBE_PROXY, POD_NETWORK};
+
+pub fn check(machine: &dyn Machine, facts: &Facts, intent: &Intent) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if intent.node && cri_is_down(machine) {
+        let fix = "run `systemctl restart containerd`. If the problem remains, read: journalctl -u containerd";
+        problems.push(Problem::error(Check::Containerd, "containerd is running without its CRI plugin", fix));
+    }
+    if intent.needs_nftables() {
+        problems.extend(missing_network_state(machine, facts, intent));
+    }
+    problems
+}
+
+pub fn stopped_units(facts: &Facts, needed: &[&str]) -> Vec<Problem> {
+    let problem = |unit: &'static str| {
+        let state = facts.units.get(unit)?;
+        let is_needed = needed.contains(&unit);
+        if (is_needed || state.is_enabled) && !state.is_active {
+            let fix =
+                format!("find the cause with `journalctl -u {unit}`, and then run: systemctl enable --now {unit}");
+            return Some(
+                Problem::error(Check::Units, format!("the unit {unit} isn't running"), fix).warning_if(!is_needed),
+            );
+        }
+
+        let message = format!("the unit {unit} isn't enabled, so it may not start after a reboot");
+        (is_needed && !state.is_enabled)
+            .then(|| Problem::warning(Check::Units, message, format!("run: systemctl enable {unit}")))
+    };
+    units::OURS.into_iter().filter_map(problem).collect()
+}
+
+/// A containerd that doesn't answer at all shows up as a stopped unit, or in the probe.
+fn cri_is_down(machine: &dyn Machine) -> bool {
+    let is_working_cri = |line: &str| {
+        matches!(line.split_whitespace().collect::<Vec<_>>()[..], ["io.containerd.grpc.v1", "cri", .., "ok"])
+    };
+    query(machine, "ctr", &["plugins", "list"]).is_ok_and(|plugins| !plugins.lines().any(is_working_cri))
+}
+
+fn missing_network_state(machine: &dyn Machine, facts: &Facts, intent: &Intent) -> Vec<Problem> {
+    let tables = query(machine, "nft", &["list", "tables"]);
+    let lacks_table = |table: &str| {
+        tables.as_ref().is_ok_and(|text| !text.lines().any(|line| line.strip_prefix("table ip ") == Some(table)))
+    };
+    let missing =
+        |check, message: &str, unit: &str| Problem::error(check, message, format!("run: systemctl restart {unit}"));
+
+    let mut problems = Vec::new();
+    if intent.kube_proxy && lacks_table("kube-proxy") {
+        problems.push(missing(Check::Services, "kube-proxy's nftables rules are missing", KUBE_PROXY));
+    }
+    if intent.pod_network {
+        let is_not_forwarding = read(machine, "/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0");
+        let parts = [
+            (lacks_table(POD_NETWORK_TABLE), "the pod network's nftables rules are missing"),
+            (lacks_pod_routes(facts, intent), "routes to the pods of other nodes are missing"),
+            (is_not_forwarding, "IP forwarding (net.ipv4.ip_forward) is off"),
+        ];
+        let broken = parts.into_iter().filter(|(is_broken, _)| *is_broken);
+        problems.extend(broken.map(|(_, message)| missing(Check::PodNetwork, message, POD_NETWORK)));
+    }
+    problems
+}
+
+fn lacks_pod_routes(facts: &Facts, intent: &Intent) -> bool {
+    let Some(own) = intent.address else { return false };
+    let mut neighbors =
+        intent.others(PeerKind::Node).filter(|(_, ip)| *ip != own && ip.octets()[..3] == own.octets()[..3]);
+    neighbors.any(|(_, ip)| !facts.network.routes.iter().any(|route| route.is_ours && route.gateway == Some(ip)))
+}
