@@ -576,7 +576,7 @@ pub fn validate(mut flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> an
     }
     if flags.never_bootstrap && flags.join.is_none() && !flags.has_data() {
         let problem = format!("{} has no data, and this replica must not create a cluster", flags.data_dir.display());
-        let fix = "if the disk is not mounted, mount it. If the data is lost, run `kontiki reset`, and then \
+        let fix = "if the disk is not mounted, mount it. If the data is lost, run `kontiki reset --force`, and then \
                    `kontiki join --replace` or `kontiki init --restore`";
         return Err(configure::error("--never-bootstrap", problem, fix).into());
     }

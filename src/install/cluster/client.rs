@@ -15,7 +15,9 @@ use kontiki_pki::kubeconfig::Kubeconfig;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::{ClusterApi, ClusterInfo, ClusterSettings, IssuedToken, NameClaim, Token, TokenRole, tokens_path};
+use super::{
+    ClusterApi, ClusterInfo, ClusterSettings, IssuedToken, NameClaim, Rejection, Token, TokenRole, tokens_path,
+};
 use crate::paths::{ADMIN_KUBECONFIG, KUBELET_KUBECONFIG};
 
 /// Longer than the server waits for a leader, so that its error arrives.
@@ -80,7 +82,7 @@ impl ClusterApi for ClusterClient {
     fn remove_silent_member(&self, server: &str, token: &Token, name: &str, id: u64) -> Result<()> {
         let request = json!({"name": name, "remove": id}).to_string();
         let remaining_id = send_with_token(server, token, Method::DELETE, JOIN, request.into_bytes())?;
-        ensure!(remaining_id.is_null(), "another machine has become the member {name} meanwhile");
+        ensure!(remaining_id.is_null(), Rejection(format!("another machine has become the member {name} meanwhile")));
         Ok(())
     }
 
@@ -139,8 +141,9 @@ fn is_already_exists(error: &anyhow::Error) -> bool {
 
 /// Validates what the server has sent, because this machine will write it into files and paths as root.
 fn decode_info(response: Value) -> Result<ClusterInfo> {
-    let info: ClusterInfo = serde_json::from_value(response)
-        .context("this Kontiki version can't read the cluster's settings: install the version that the replicas run")?;
+    let info: ClusterInfo = serde_json::from_value(response).context(Rejection(
+        "this Kontiki version can't read the cluster's settings: install the version that the replicas run".into(),
+    ))?;
 
     let problems = info.settings.as_ref().map(ClusterSettings::problems).unwrap_or_default();
     ensure!(problems.is_empty(), "the cluster's settings are invalid: {}", problems.join("; "));

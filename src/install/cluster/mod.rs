@@ -5,6 +5,7 @@ pub mod settings_command;
 #[cfg(test)]
 pub mod stub;
 
+use std::fmt;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -56,10 +57,20 @@ pub struct IssuedToken {
     pub expires: String,
 }
 
+/// A response that rules out going on, although the server has reported no error.
+#[derive(Debug)]
+pub struct Rejection(pub String);
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
 /// Whether a call has failed for a reason that waiting won't fix.
 pub fn is_rejection(error: &anyhow::Error) -> bool {
     let is_final = |code: StatusCode| code.is_client_error() && code != StatusCode::TOO_MANY_REQUESTS;
-    error.is::<Untrusted>() || status_code(error).is_some_and(is_final)
+    error.is::<Untrusted>() || error.is::<Rejection>() || status_code(error).is_some_and(is_final)
 }
 
 /// Whether an HTTPS server responds at `url`. A TCP connection proves less, because a load balancer without backends accepts it.

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use sha2::{Digest, Sha256};
 
 use super::Request;
-use super::facts::Facts;
+use super::facts::{DirectoryState, Facts};
 use crate::cluster::{BackupKey, BackupSettings};
 use crate::host::{Check, Problem};
 use crate::machine::{Access, File, Program};
@@ -19,6 +19,7 @@ const KEY_BYTES: usize = 32;
 /// The replica's unit hides or protects these directories, or they don't outlive the machine's data.
 const UNUSABLE_DIRS: [&str; 11] =
     ["/dev", "/etc", "/home", "/proc", "/root", "/run", "/sys", "/tmp", "/usr", "/var/tmp", paths::DATA_DIR];
+const PERSONAL_VARIABLES: [&str; 2] = ["AWS_PROFILE", "AWS_SESSION_TOKEN"];
 
 pub fn generate_key() -> BackupKey {
     BackupKey(BASE64_STANDARD.encode(rand::random::<[u8; KEY_BYTES]>()))
@@ -96,9 +97,16 @@ pub fn problems(request: &Request<'_>, facts: &Facts, record: &Record) -> Vec<Pr
     let location = &backup.location;
     if let Some(directory) = UNUSABLE_DIRS.iter().find(|directory| Path::new(location).starts_with(directory)) {
         reject(&format!("the replica can't keep a backup in {directory}"), "mount a share below /mnt, or use a bucket");
-    } else if facts.is_backup_directory_unwritable {
+    } else if facts.backup_directory == Some(DirectoryState::Unwritable) {
         let fix = format!("if it is a mount point, mount the share. Then run: chown kontiki {location}");
         reject(&format!("the user kontiki can't write to {location}"), &fix);
+    } else if facts.backup_directory == Some(DirectoryState::Missing) {
+        // The first machine creates the directory, so a joining machine that lacks it has not mounted the share.
+        let message =
+            format!("{location} doesn't exist. Unless it is on a share, the backup is lost with this machine");
+        let fix =
+            format!("mount the share. To back up to this machine's own disk, run: install -d -o kontiki {location}");
+        problems.push(Problem::error(Check::Backup, message, fix).warning_if(!facts.uses_token));
     }
 
     if !is_directory(backup) {
@@ -115,6 +123,13 @@ fn credentials_warning(request: &Request<'_>, facts: &Facts) -> Option<Problem> 
             "no AWS variables are set, so the backup works only if this machine has an instance role",
             "otherwise, export AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and repeat the command",
         )),
+        (None, Some(_)) if PERSONAL_VARIABLES.iter().any(|name| request.s3_environment.contains_key(*name)) => {
+            Some(Problem::warning(
+                Check::Backup,
+                "a session token expires, and the replica can't read the profiles in your home directory",
+                format!("put permanent access keys in {path}, and run: systemctl restart kontiki"),
+            ))
+        }
         (Some(saved), Some(given)) if *saved != given.content => Some(Problem::warning(
             Check::Backup,
             format!("the replica uses {path}, which differs from this command's AWS variables"),

@@ -40,9 +40,10 @@ pub fn choose(request: &Request<'_>, facts: &Facts) -> Result<Choices> {
     let placeholder = |_| ClusterSettings::new(ApiAddress::Machine(address), Ipv4Net::default(), Ipv4Net::default());
 
     let mut ignored_checks = request.flags.ignore_check.clone();
-    if ignored_checks.is_empty() {
-        ignored_checks.extend(earlier.iter().flat_map(|record| &record.ignored_checks));
-    }
+    ignored_checks.extend(earlier.iter().flat_map(|record| &record.ignored_checks));
+    ignored_checks.sort_by_key(ToString::to_string);
+    ignored_checks.dedup();
+
     let record = Record {
         role,
         name: name(request, facts),
@@ -54,9 +55,11 @@ pub fn choose(request: &Request<'_>, facts: &Facts) -> Result<Choices> {
         ignored_checks,
     };
 
-    if record.is_established || request.invitation().is_some_and(|invitation| invitation.replaces.is_some()) {
-        peers.retain(|peer| peer.name != record.name);
-    }
+    // Any other namesake is a conflict, even for an established machine: it may have been replaced meanwhile.
+    let is_replacing = request.invitation().is_some_and(|invitation| invitation.replaces.is_some());
+    let is_this_machine = |peer: &Peer| earlier.is_some_and(|earlier| peer.address == Some(earlier.address));
+    peers.retain(|peer| peer.name != record.name || !(is_replacing || is_this_machine(peer)));
+
     let mut intent = Intent { resumed: earlier.is_some(), peers, ..Intent::of(&record) };
     intent.address = intent.address.filter(|_| local.is_ok());
     intent.ranges = intent.ranges.filter(|_| inherited.is_ok());

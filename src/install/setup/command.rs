@@ -1,10 +1,13 @@
 //! Runs `init` and `join` on the local machine, and prints the result.
 
 use std::io::IsTerminal;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use kontiki_api::object::Fields;
+use kontiki_api::time;
 use kontiki_arguments::{InputFile, UsageError};
+use kontiki_base::protocol::TOKENS;
 use kontiki_console::describe;
 use serde_json::{Value, json};
 
@@ -138,7 +141,7 @@ fn join_instructions(
     report: &mut Value,
 ) -> Result<Vec<String>> {
     let server = record.member_url();
-    let token = replica_token(effects, &server).context("the cluster works, but failed to create a join token")?;
+    let token = replica_token(effects).context("the cluster works, but failed to create a join token")?;
     let mut paragraphs = if prints_token {
         vec![
             "To add a replica, run this on its machine:".into(),
@@ -164,12 +167,21 @@ fn join_instructions(
     Ok(paragraphs)
 }
 
-/// Reuses a valid token of an earlier run, so that automation that repeats `init` doesn't pile up tokens.
-fn replica_token(effects: &Effects<'_>, server: &str) -> Result<Token> {
+/// Reuses a fresh token of an earlier run, so that automation that repeats `init` doesn't pile up tokens.
+fn replica_token(effects: &Effects<'_>) -> Result<Token> {
     let earlier = effects.machine.read_text(paths::ISSUED_TOKEN)?.and_then(|text| text.trim().parse().ok());
-    if let Some(token) = earlier.filter(|token| effects.cluster.discover(server, token).is_ok()) {
+    if let Some(token) = earlier.filter(|token| is_fresh(effects, token)) {
         return Ok(token);
     }
     let lifetime = Duration::from_hours(TOKEN_LIFETIME_HOURS);
     Ok(until_answered(effects, || effects.cluster.create_token(TokenRole::Replica, lifetime))?.token)
+}
+
+/// Whether the token has at least half of its lifetime left.
+fn is_fresh(effects: &Effects<'_>, token: &Token) -> bool {
+    let Ok(Some(list)) = effects.cluster.get(TOKENS) else { return false };
+    let entry = list.list_at(&["tokens"]).iter().find(|entry| entry["id"] == token.id());
+    let expiry = entry.and_then(|entry| u64::try_from(time::parse(entry.text_at(&["expires"])).ok()?.seconds).ok());
+    let needed_until = effects.machine.now() + Duration::from_hours(TOKEN_LIFETIME_HOURS / 2);
+    expiry.is_some_and(|seconds| UNIX_EPOCH + Duration::from_secs(seconds) > needed_until)
 }

@@ -13,7 +13,7 @@ use crate::record::{API_PORT, Origin, Record, Role};
 use crate::{node, paths, units};
 
 /// Generated flags that the operator is welcome to override.
-const TUNABLE_FLAGS: [&str; 2] = ["memory-limit", "kubelet-preferred-address-types"];
+const TUNABLE_FLAGS: [&str; 3] = ["memory-limit", "tls-san", "kubelet-preferred-address-types"];
 /// Flags that contradict the generated configuration even if it doesn't have them.
 const RESERVED_FLAGS: [&str; 9] =
     ["initial-cluster", "join", "learner", "pki-dir", "token", "token-file", "virtual-ip", "witness", "bind-address"];
@@ -55,9 +55,10 @@ impl MemberConfig {
         self.set("service-cluster-ip-range", settings.service_range);
         self.set("enable-bootstrap-token-auth", true);
         self.set("kubelet-preferred-address-types", "InternalIP");
+        self.set("tls-san", format!("kubernetes.default.svc.{}", settings.dns_domain));
         match &settings.api_address {
             ApiAddress::VirtualIp(address) => self.set("virtual-ip", address),
-            // This also puts the host into the serving certificate, and leaves tls-san to the operator.
+            // This also puts the host into the serving certificate, even if the operator overrides tls-san.
             ApiAddress::LoadBalancer { host, port } => self.set("external-hostname", format!("{host}:{port}")),
             ApiAddress::Machine(_) => {}
         }

@@ -54,7 +54,8 @@ pub struct Facts {
     pub api_address: Option<AddressUse>,
     /// The peer addresses from this machine's earlier clusters that accept connections.
     pub answering_former_members: Vec<String>,
-    pub is_backup_directory_unwritable: bool,
+    /// `None` unless this machine backs up to a directory.
+    pub backup_directory: Option<DirectoryState>,
     /// The results of host checks that need more than the host facts.
     pub host_problems: Vec<Problem>,
 }
@@ -65,6 +66,14 @@ pub enum AddressUse {
     /// Some machine has the address. A load balancer without backends even accepts connections.
     Assigned,
     ServesHttps,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DirectoryState {
+    Missing,
+    /// The user `kontiki` can't write to it.
+    Unwritable,
+    Writable,
 }
 
 impl Facts {
@@ -136,21 +145,8 @@ impl Facts {
         if record.role.is_node() {
             self.host_problems.extend(node::problems(machine, record.settings.pod_network));
         }
-        if let Some(backup) = backup::of(record).filter(|backup| backup::is_directory(backup))
-            && machine.exists(&backup.location)?
-        {
-            let test = [
-                "--reuid=kontiki",
-                "--regid=kontiki",
-                "--init-groups",
-                "test",
-                "-d",
-                &backup.location,
-                "-a",
-                "-w",
-                &backup.location,
-            ];
-            self.is_backup_directory_unwritable = !machine.run(&Program::new("setpriv", test))?.succeeded();
+        if let Some(backup) = backup::of(record).filter(|backup| backup::is_directory(backup)) {
+            self.backup_directory = Some(directory_state(machine, &backup.location)?);
         }
         if self.has_identity {
             return Ok(());
@@ -169,6 +165,15 @@ impl Facts {
         self.has_identity = has_identity(machine, self.record.as_ref())?;
         Ok(())
     }
+}
+
+fn directory_state(machine: &dyn Machine, path: &str) -> Result<DirectoryState> {
+    if !machine.exists(path)? {
+        return Ok(DirectoryState::Missing);
+    }
+    let test = ["--reuid=kontiki", "--regid=kontiki", "--init-groups", "test", "-d", path, "-a", "-w", path];
+    let is_writable = machine.run(&Program::new("setpriv", test))?.succeeded();
+    Ok(if is_writable { DirectoryState::Writable } else { DirectoryState::Unwritable })
 }
 
 fn api_address_use(effects: &Effects<'_>, record: &Record) -> AddressUse {

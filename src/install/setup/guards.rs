@@ -183,7 +183,10 @@ fn api_address(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<P
     let should_answer = is_joining || matches!(settings.api_address, ApiAddress::LoadBalancer { .. });
     if should_answer && facts.api_address == Some(AddressUse::Silent) {
         let message = format!("this machine can't reach the API address {url}");
-        let fix = "check the route, the firewall, and the load balancer if there is one";
+        let fix = match settings.api_address {
+            ApiAddress::Machine(_) => "if that replica is gone, move the API with `kontiki settings set --virtual-ip`",
+            _ => "check the route, the firewall, and the load balancer if there is one",
+        };
         // Some load balancers are silent until they have a backend.
         problems.push(Problem::error(Check::Api, message, fix).warning_if(!is_joining));
     }
@@ -207,8 +210,11 @@ fn settings(_: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Problem> {
     invalid.extend(facts.backup.iter().flat_map(|backup| backup.contents.settings.forbidden_changes(settings)));
     let mut problems: Vec<Problem> = invalid.into_iter().map(|message| error(message, "correct the flag")).collect();
 
-    let fix =
-        if *is_established { "remove the flag, or change the cluster with: kontiki settings set" } else { START_OVER };
+    let fix = if *is_established {
+        "remove the flag, or change the cluster with `kontiki settings set` or kontiki-fast-failover"
+    } else {
+        START_OVER
+    };
     let differences = current_settings(facts).into_iter().flat_map(|current| differences(current, settings));
     problems.extend(differences.map(|message| error(message, fix)));
     problems

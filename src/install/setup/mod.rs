@@ -9,7 +9,7 @@
 //! 2. A rejected command and a dry run change nothing.
 //! 3. After an interruption at any point, repeating the command converges. After a success, it changes no file and restarts nothing.
 //! 4. Data, backup keys and the operator's files are never overwritten.
-//! 5. No machine creates a cluster while the API address answers, or after it has been an established member.
+//! 5. No machine creates a cluster while the API address answers, or once others could have joined its first one.
 //! 6. Two machines never run under one name.
 //! 7. Secrets are only in private files, and never in a command line, in the progress output, or on a worker or a witness.
 

@@ -217,7 +217,11 @@ impl<'a> Planner<'a> {
 
     fn verify(&mut self) {
         self.phase("Verifying");
-        self.add([Step::task(CompareSettings(self.record.clone()))]);
+        let cluster_id = self.facts.cluster.as_ref().map(|cluster| cluster.id.clone());
+        self.add([Step::task(CompareSettings { settings: self.record.settings.clone(), cluster_id })]);
+        if self.record.role.is_replica() {
+            self.wait_until(Condition::PodsAreAdmitted);
+        }
         if self.record.role.is_node() {
             self.add([Step::task(ProbeFromPod(self.record.clone()))]);
         }

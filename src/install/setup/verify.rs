@@ -6,7 +6,7 @@ use kontiki_base::protocol::STATUS;
 use kontiki_console::describe;
 use serde_json::Value;
 
-use crate::cluster::{ApiAddress, serves_https};
+use crate::cluster::{ApiAddress, ClusterSettings, serves_https};
 use crate::machine::Connection;
 use crate::record::{API_PORT, Record};
 use crate::step::{Effects, Step, Task};
@@ -22,6 +22,8 @@ pub enum Condition {
     ApiAddressAnswers,
     /// A controller runs, and listens on this loopback port.
     ControllerRuns(&'static str, u16),
+    /// Pods can be created only once the controller manager has created their ServiceAccount.
+    PodsAreAdmitted,
     UnitRuns(&'static str),
     NodeIsReady,
     BackupWorks,
@@ -37,6 +39,7 @@ impl Condition {
         match self {
             Condition::MemberVotes | Condition::ApiAddressAnswers | Condition::BackupWorks => units::REPLICA,
             Condition::ControllerRuns(unit, _) | Condition::UnitRuns(unit) => unit,
+            Condition::PodsAreAdmitted => units::CONTROLLER_MANAGER,
             Condition::NodeIsReady => units::KUBELET,
         }
     }
@@ -49,6 +52,10 @@ impl Condition {
                 let connection = effects.machine.connect(&format!("127.0.0.1:{port}"));
                 ensure!(connection == Connection::Accepted, "{unit} doesn't listen on port {port}");
                 Ok(())
+            }
+            Condition::PodsAreAdmitted => {
+                let account = effects.cluster.get("/api/v1/namespaces/default/serviceaccounts/default")?;
+                account.map(drop).context("no controller manager has created the default ServiceAccount")
             }
             Condition::UnitRuns(_) => Ok(()),
             Condition::NodeIsReady => node_is_ready(effects, record),
@@ -72,6 +79,7 @@ impl Task for Wait {
             Condition::ControllerRuns(unit, _) | Condition::UnitRuns(unit) => format!("verify that {unit} runs"),
             Condition::NodeIsReady if settings.pod_network => format!("verify that the node {name} is Ready"),
             Condition::NodeIsReady => format!("verify that the node {name} is registered"),
+            Condition::PodsAreAdmitted => "verify that pods can be created".into(),
             Condition::BackupWorks => "verify that the backup is being written".into(),
         }
     }
@@ -128,6 +136,13 @@ fn node_is_ready(effects: &Effects<'_>, record: &Record) -> Result<()> {
         record.address
     );
 
+    // A replacement at the same address finds the old machine's status.
+    for (field, path) in [("machineID", "/etc/machine-id"), ("bootID", "/proc/sys/kernel/random/boot_id")] {
+        let reported = node.text_at(&["status", "nodeInfo", field]);
+        let is_ours = effects.machine.read_text(path)?.is_none_or(|own| own.trim() == reported);
+        ensure!(is_ours, "the Node's status is not from this machine's kubelet");
+    }
+
     // Without our pod network, the node becomes Ready only when the operator has installed another one.
     if record.settings.pod_network {
         let ready = node.list_at(&["status", "conditions"]).iter().find(|condition| condition["type"] == "Ready");
@@ -159,7 +174,11 @@ fn backup_works(effects: &Effects<'_>, record: &Record) -> Result<()> {
 
 /// Fails if the machine was configured with outdated settings, because they have changed meanwhile or the cluster was down.
 #[derive(Debug)]
-pub struct CompareSettings(pub Record);
+pub struct CompareSettings {
+    pub settings: ClusterSettings,
+    /// The cluster that the plan was made for, if it has answered.
+    pub cluster_id: Option<String>,
+}
 
 impl Task for CompareSettings {
     fn describe(&self) -> String {
@@ -168,11 +187,13 @@ impl Task for CompareSettings {
 
     fn run(&self, effects: &Effects<'_>) -> Result<()> {
         let cluster = effects.wait(|| effects.cluster.info())?;
-        ensure!(!cluster.needs_adoption, "the cluster was restored or recovered: see `kontiki settings adopt --help`");
         ensure!(
-            cluster.settings.as_ref() == Some(&self.0.settings),
-            "they have changed: apply them with `kontiki join`"
+            self.cluster_id.as_ref().is_none_or(|id| *id == cluster.id),
+            "this machine is in another cluster than the token: {}",
+            cluster.id
         );
+        ensure!(!cluster.needs_adoption, "the cluster was restored or recovered: see `kontiki settings adopt --help`");
+        ensure!(cluster.settings.as_ref() == Some(&self.settings), "they have changed: apply them with `kontiki join`");
         Ok(())
     }
 }

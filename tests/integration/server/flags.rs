@@ -76,6 +76,29 @@ fn flags_are_spelled_as_for_pflag() {
     assert!(server.get("/api/v1/namespaces/default/services/kubernetes").ok().contains("10.2.0.1"));
 }
 
+#[test]
+fn config_file_and_command_line_override_the_defaults_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = file(dir.path(), "config", "event-ttl: 2h\ntls-san: [b]\n");
+    let defaults = file(dir.path(), "config-defaults", "event-ttl: 3h\ntls-san: [a]\nv: 1\nrequest-timeout: 90s\n");
+    let (_running, server) = serve(dir.path(), &[&config, &defaults, "--v=2"]);
+    assert_flags(&server, &[("event-ttl", "2h"), ("tls-san", "b"), ("v", "2"), ("request-timeout", "90s")]);
+
+    let nested = file(dir.path(), "config", "config-defaults: other\n");
+    assert!(refusal(dir.path(), &[&nested]).contains("unknown key \"config-defaults\""));
+}
+
+#[test]
+fn never_bootstrap_starts_only_with_data() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(refusal(dir.path(), &["--never-bootstrap"]).contains("must not create a cluster"));
+    assert!(!dir.path().join("data").exists());
+
+    drop(serve(dir.path(), &[]));
+    let (_running, server) = serve(dir.path(), &["--never-bootstrap"]);
+    assert_flags(&server, &[("never-bootstrap", "true")]);
+}
+
 fn audiences(server: &Client) -> Value {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     server.post(accounts, &json!({"metadata": {"name": "a"}})).json();

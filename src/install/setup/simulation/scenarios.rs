@@ -1,0 +1,159 @@
+//! What the operator sees in particular situations.
+
+use std::rc::Rc;
+
+use super::world::{Host, World};
+use super::{INIT, join_line};
+use crate::apply::preview;
+use crate::cluster::TokenRole;
+use crate::machine::Connection;
+use crate::machine::fake::success;
+use crate::paths;
+
+fn blank() -> Rc<Host> {
+    World::new(0, None).blank_host("n1", 1)
+}
+
+fn founder() -> Rc<Host> {
+    let host = blank();
+    host.execute(INIT).unwrap();
+    host
+}
+
+#[track_caller]
+fn assert_rejected(host: &Host, line: &str, reasons: &[&str]) {
+    let error = format!("{:#}", host.begin(line).err().expect("the command is rejected"));
+    for reason in reasons {
+        assert!(error.contains(reason), "{reason:?} is not in: {error}");
+    }
+    host.world.assert_no_violation();
+}
+
+#[test]
+fn all_problems_are_listed_at_once() {
+    let host = blank();
+    host.machine.erase(paths::KUBERNETES_VERSIONS_DIR);
+    host.machine.put("/var/lib/kontiki/pki/ca.key", "");
+    host.machine.put(paths::OPERATOR_REPLICA_CONFIG, "name: other\njoin: https://elsewhere\n");
+    host.machine.on_connect(|_| Connection::Refused);
+
+    let reasons = [
+        "/var/lib/kontiki/pki",
+        "sets name",
+        "sets join",
+        "is in use",
+        "no Kubernetes version",
+        "in /tmp",
+        "[address]",
+    ];
+    assert_rejected(&host, &format!("{INIT} --backup /tmp/backup --address 192.168.10.9"), &reasons);
+}
+
+#[test]
+fn failed_choice_cannot_be_ignored() {
+    assert_rejected(&blank(), "init --address 192.168.10.9 --ignore-check address", &["error [address]"]);
+}
+
+#[test]
+fn repeated_command_ignores_no_flag() {
+    let host = founder();
+    let line = "init --name n9 --no-node --virtual-ip 192.168.10.101 --dns-domain site --kubernetes-version 1.36";
+    assert_rejected(
+        &host,
+        line,
+        &["not as n9", "not as a replica", "apiAddress", "dnsDomain", "--kubernetes-version differs"],
+    );
+    assert_rejected(&host, &join_line(&host.world.token(TokenRole::Worker)), &["not as a worker"]);
+}
+
+#[test]
+fn newer_package_changes_no_version() {
+    let host = founder();
+    let worker = host.world.blank_host("w1", 2);
+    for (host, line) in [(&host, INIT.to_owned()), (&worker, join_line(&host.world.token(TokenRole::Worker)))] {
+        host.machine.put("/usr/lib/kontiki/kubernetes/1.36/version", "v1.36.0\n");
+        host.execute(&line).unwrap();
+        assert_eq!(host.machine.text("/etc/kontiki/generated/kubernetes/version").unwrap(), "v1.35.0\n");
+    }
+}
+
+#[test]
+fn load_balancer_counts_as_a_cluster_only_with_a_backend() {
+    let host = blank();
+    host.execute("init --load-balancer balancer:8443").unwrap();
+    let second = host.world.blank_host("n2", 2);
+    assert_rejected(&second, "init --load-balancer balancer:8443", &["already answers at https://balancer:8443"]);
+}
+
+#[test]
+fn answering_former_member_stops_init() {
+    let host = blank();
+    let member_file = "/var/lib/kontiki/reset-20270101T000000Z/pki/member-n1.json";
+    host.machine.put(member_file, r#"{"members": {"n2": "192.168.10.2:7001"}}"#);
+    host.machine
+        .on_connect(|address| if address.ends_with(":7001") { Connection::Accepted } else { Connection::Unanswered });
+
+    assert_rejected(&host, INIT, &["former cluster still answers at 192.168.10.2:7001"]);
+    assert!(host.begin(&format!("{INIT} --ignore-check former-cluster")).is_ok());
+}
+
+#[test]
+fn worker_takes_a_new_token_only_from_its_own_cluster() {
+    let world = founder().world.clone();
+    let worker = world.blank_host("w1", 2);
+    assert_rejected(&worker, "join", &["needs --server and --token"]);
+    worker.execute(&join_line(&world.token(TokenRole::Worker))).unwrap();
+
+    worker.machine.erase(paths::KUBELET_CERTIFICATE);
+    assert_rejected(&worker, "join", &["token create --worker"]);
+    worker.execute(&join_line(&world.token(TokenRole::Worker))).unwrap();
+
+    world.cluster.borrow_mut().as_mut().unwrap().id = "c2".into();
+    world.cluster.borrow_mut().as_mut().unwrap().nodes.clear();
+    assert_rejected(&worker, &join_line(&world.token(TokenRole::Worker)), &["not as part of the token's cluster c2"]);
+}
+
+#[test]
+fn replica_without_the_backup_share_is_rejected() {
+    let first = blank();
+    first.execute(&format!("{INIT} --backup /mnt/share/site")).unwrap();
+    let line = join_line(&first.world.token(TokenRole::Replica));
+    assert_rejected(&first.world.blank_host("n2", 2), &line, &["error [backup]", "mount the share"]);
+}
+
+#[test]
+fn replaced_worker_is_rejected() {
+    let world = founder().world.clone();
+    let worker = world.blank_host("w1", 2);
+    worker.execute(&join_line(&world.token(TokenRole::Worker))).unwrap();
+
+    world.cluster.borrow_mut().as_mut().unwrap().nodes[1].addresses = vec![[192, 168, 10, 3].into()];
+    assert_rejected(&worker, "join", &["already taken"]);
+}
+
+#[test]
+fn dry_run_names_every_file() {
+    let host = blank();
+    let line = format!("{INIT} --backup s3://bucket/site --fast-failover");
+    let before = host.machine.paths();
+    let shown = preview(&Vec::from(host.begin(&line).unwrap().steps), &host.machine).unwrap().join("\n");
+    host.execute(&line).unwrap();
+
+    let is_from_a_service = |path: &str| path.starts_with("/var/lib/") || path == paths::KUBELET_KUBECONFIG;
+    for path in host.machine.paths().iter().filter(|path| !before.contains(path) && !is_from_a_service(path)) {
+        assert!(shown.contains(path), "{path} is not in: {shown}");
+    }
+    assert!(shown.contains("+service-cluster-ip-range: \"10.96.0.0/16\""), "{shown}");
+}
+
+#[test]
+fn exiting_unit_fails_early_with_its_log() {
+    let host = blank();
+    host.machine.on_run(|machine, program| match program.name.as_str() {
+        "systemctl" => Ok(success(format!("ActiveState=activating\nNRestarts={}\n", machine.ran().len()))),
+        "journalctl" => Ok(success("error: the disk is full\n")),
+        _ => Ok(success("")),
+    });
+    let error = format!("{:#}", host.execute(INIT).unwrap_err());
+    assert!(error.contains("kontiki keeps exiting") && error.contains("the disk is full"), "{error}");
+}
