@@ -45,6 +45,7 @@ use super::client::download::Downloader;
 use super::client::headers::AcceptsGzip;
 use super::client::{Outgoing, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
+use super::observed::FailingWebhooks;
 use super::pools::Pools;
 use super::review_queue::{ReviewQueue, Ticket, Unanswered};
 use super::session::Session;
@@ -85,6 +86,7 @@ pub struct Callouts {
     permits: Mutex<HashMap<String, Permits>>,
     /// The lock lets concurrent first calls share one client.
     clients: Mutex<Cache<ClientSettings, Client>>,
+    failing: Arc<FailingWebhooks>,
     runtime: Handle,
 }
 
@@ -146,6 +148,7 @@ impl Callouts {
     pub fn through(egress: &Egress, store: Store) -> Callouts {
         Callouts {
             egress: egress.clone(),
+            failing: Arc::new(FailingWebhooks::new(store.clone())),
             store,
             permits: Mutex::default(),
             clients: Mutex::new(Cache::within(budgets::WEBHOOK_CLIENTS)),
@@ -170,6 +173,11 @@ impl Callouts {
             .map_err(|cause| CalloutError::new(500, cause))?;
         clients.put(settings, client.clone());
         Ok(client)
+    }
+
+    #[doc(hidden)]
+    pub fn failing(&self) -> &Arc<FailingWebhooks> {
+        &self.failing
     }
 
     fn route(&self, network: Network) -> Route {

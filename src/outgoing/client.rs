@@ -185,6 +185,8 @@ pub struct Connector {
     handshake_timeout: Duration,
     /// The `host:port` that is dialed instead of the service in the URI.
     endpoint: Option<String>,
+    /// Whether the servers' certificates are recorded in [`crate::observed`].
+    records_certificates: bool,
 }
 
 impl Connector {
@@ -197,6 +199,7 @@ impl Connector {
             dial_timeout: timeout,
             handshake_timeout: timeout,
             endpoint: None,
+            records_certificates: false,
         }
     }
 
@@ -205,7 +208,11 @@ impl Connector {
     pub(crate) fn for_webhooks(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
         let mut local = tls.clone();
         local.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Connector { local_tls: Arc::new(local).into(), ..Connector::new(route, tls, timeout) }
+        Connector {
+            local_tls: Arc::new(local).into(),
+            records_certificates: true,
+            ..Connector::new(route, tls, timeout)
+        }
     }
 
     /// Returns a connector that dials only this endpoint.
@@ -260,7 +267,13 @@ impl Connector {
         let tls = if is_loopback(server.host) { &self.local_tls } else { &self.tls };
         match timeout(self.handshake_timeout, tls.connect(name, stream)).await {
             Ok(Ok(stream)) => {
-                let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+                let (_, session) = stream.get_ref();
+                if self.records_certificates
+                    && let Some([certificate, ..]) = session.peer_certificates()
+                {
+                    crate::observed::record_certificate(server.authority(), certificate);
+                }
+                let is_http2 = session.alpn_protocol() == Some(b"h2");
                 Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false, is_http2 })
             }
             Ok(Err(error)) => Err(ConnectError { message: describe_tls_error(&error), tls: true, cause: Some(error) }),

@@ -136,6 +136,7 @@ const CONFIGURABLE: &[&str] = &[
 /// The enabled plugins and their configuration.
 pub struct Plugins {
     enabled: Vec<(Timer, &'static dyn Step)>,
+    enabled_names: Vec<&'static str>,
     /// The names of the enabled plugins that have a configuration.
     pub configured: Vec<String>,
     /// Times all plugins together.
@@ -187,6 +188,7 @@ impl Plugins {
         let manifest_gates = |name: &str| is_enabled(name).then_some(gates);
         let hooks = |phase: Phase| Hooks::configured(phase, &configuration, manifest_gates(phase.plugin()));
         Ok(Plugins {
+            enabled_names: names.clone(),
             enabled: CHAIN
                 .iter()
                 .filter(|(name, activation, _)| *activation == Always || is_enabled(name))
@@ -233,6 +235,13 @@ impl Plugins {
     /// The enabled plugins, in the order in which they run.
     pub(super) fn enabled(&self) -> &[(Timer, &'static dyn Step)] {
         &self.enabled
+    }
+
+    /// The mutating and validating webhook configurations that are in force.
+    #[doc(hidden)]
+    pub fn webhook_configurations(&self, view: &kontiki_storage::View) -> Vec<Value> {
+        let phases = [&self.mutating_webhooks, &self.validating_webhooks];
+        phases.into_iter().flat_map(|hooks| hooks.configurations(view, &self.enabled_names)).collect()
     }
 }
 

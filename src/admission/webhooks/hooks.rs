@@ -15,6 +15,7 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::Kind;
 use kontiki_outgoing::callouts::{CalloutError, Callouts, Webhook};
 use kontiki_outgoing::external::Decided;
+use kontiki_outgoing::observed::admission_key;
 use kontiki_pki::kubeconfig::Users;
 use kontiki_storage::{Revision, View};
 use kontiki_store::decode_stored;
@@ -72,6 +73,8 @@ pub struct Hook {
     pub revision: Revision,
     pub name: String,
     pub phase: Phase,
+    /// Identifies the webhook in [`Callouts::failing`].
+    pub failure_key: String,
     /// The client for the webhook's `clientConfig`, or the error that each call reports.
     pub server: Result<Webhook, CalloutError>,
     /// The version of `AdmissionReview` to send: the first one in the webhook's list that this server supports.
@@ -152,6 +155,17 @@ impl Hooks {
     /// Returns the webhooks that are active in this snapshot.
     pub fn active(&self, view: &View, callouts: &Callouts) -> Arc<[Arc<Hook>]> {
         self.with_compiled(view, callouts, |compiled| compiled.hooks.clone())
+    }
+
+    /// The configurations from the manifests and from this snapshot, if the plugin is among the `enabled` ones.
+    pub fn configurations(&self, view: &View, enabled: &[&str]) -> Vec<Value> {
+        if !enabled.contains(&self.phase.plugin()) {
+            return Vec::new();
+        }
+        let from_manifests = self.manifests.iter().flat_map(|manifests| manifests.in_force().objects.clone());
+        let stored =
+            view.scan(&format!("{}/", self.phase.table())).filter_map(|record| decode_stored(&record.open()).ok());
+        from_manifests.chain(stored).collect()
     }
 
     /// Returns the webhooks that may apply to a write. Only manifests apply to webhook and policy configurations, so that
@@ -245,7 +259,9 @@ impl Hook {
     fn compile(phase: Phase, id: String, revision: Revision, hook: &Value, connect: Connect<'_>) -> Hook {
         let versions = hook.list_at(&["admissionReviewVersions"]).iter();
         let seconds = hook.int_at(&["timeoutSeconds"]).and_then(|seconds| u64::try_from(seconds).ok());
+        let configuration = id.split('/').next().unwrap_or_default();
         Hook {
+            failure_key: admission_key(phase.kinds()[0], configuration, hook.text_at(&["name"])),
             id,
             revision,
             name: hook.text_at(&["name"]).to_owned(),
