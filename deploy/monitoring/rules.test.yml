@@ -492,3 +492,19 @@ tests:
       - expr: count(ALERTS{alertstate="firing",alertname="KontikiLogLinesDropped"})
         eval_time: 6m
         exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: application problems raise one alert per cause, after their grace period
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_applications_problem{job="kontiki",instance="n1",cause="dns_down",severity="critical"}', values: 1x20 }
+      - { series: 'kontiki_applications_problem{job="kontiki",instance="n2",cause="dns_down",severity="critical"}', values: 1x20 }
+      - { series: 'kontiki_applications_problem{job="kontiki",instance="n1",cause="node_pressure",severity="warning"}', values: 5000x20 }
+      - { series: 'kontiki_applications_problem{job="kontiki",instance="n1",cause="node_not_ready",severity="pending"}', values: 1x20 }
+      - { series: 'kontiki_applications_problem{job="kontiki",instance="n1",cause="pods_crashing",severity="note"}', values: 1x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing",alertname=~"KontikiApplications.*"}', eval_time: 4m, exp_samples: [] }
+      - expr: count by (alertname, cause) (ALERTS{alertstate="firing",alertname=~"KontikiApplications.*"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="KontikiApplicationsBlocked",cause="dns_down"}', value: 1 }
+          - { labels: '{alertname="KontikiApplicationsDegraded",cause="node_pressure"}', value: 1 }

@@ -48,6 +48,23 @@ groups:
         labels: { severity: warning }
         annotations: *finding
 
+  - name: kontiki-applications
+    rules:
+      # During its grace period, a problem has the severity "pending", so rollouts and drains raise no alert.
+      - alert: KontikiApplicationsBlocked
+        expr: max by (job, cause) (kontiki_applications_problem{job="kontiki",severity="critical"})
+        for: 5m
+        labels: { severity: critical }
+        annotations: &application-problem
+          summary: 'The cluster has the application problem {{ $labels.cause }}'
+          description: >-
+            "kontiki status" shows the details and the remedy. See docs/reference/application-problems.md.
+      - alert: KontikiApplicationsDegraded
+        expr: max by (job, cause) (kontiki_applications_problem{job="kontiki",severity="warning"})
+        for: 15m
+        labels: { severity: warning }
+        annotations: *application-problem
+
   - name: kontiki-availability
     rules:
       - alert: KontikiNoLeader

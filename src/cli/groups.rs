@@ -9,7 +9,10 @@ pub const GROUPS: &[CommandGroup] = &[
         heading: "Diagnose",
         commands: &["status", "check", "top", "usage", "audit", "verify", "support-bundle"],
     },
-    CommandGroup { heading: "Manage the cluster", commands: &["member", "leader", "token", "settings", "upgrade"] },
+    CommandGroup {
+        heading: "Manage the cluster",
+        commands: &["member", "leader", "ok-to-stop", "token", "settings", "upgrade"],
+    },
     CommandGroup { heading: "Manage access", commands: &["pki", "kubeconfig", "auth", "revoke", "rotate"] },
     CommandGroup { heading: "Back up and restore", commands: &["snapshot", "backup", "history", "undo", "recover"] },
     CommandGroup { heading: "Migrate from and to etcd", commands: &["import", "export"] },

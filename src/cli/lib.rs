@@ -120,8 +120,10 @@ enum Command {
     Revoke(revoke::RevokeCommand),
     /// Rotate the CAs and keys of a running cluster, routinely or after a compromise
     Rotate(rotate::RotateCommand),
-    /// Show the role, term, applied index, revision, lag and size of every replica
+    /// Show the health of every replica, and whether the cluster can run applications
     Status(status::StatusFlags),
+    /// Check whether it is safe to stop a machine now
+    OkToStop(status::ok_to_stop::OkToStopFlags),
     /// Show why the cluster is slow: heavy clients, hot objects, slow webhooks and disks
     Top(top::TopFlags),
     /// Upgrade the cluster to the next Kubernetes version, or roll back
@@ -221,6 +223,7 @@ pub fn run() -> ExitCode {
         Command::Revoke(command) => revoke::run(command),
         Command::Rotate(command) => rotate::run(command),
         Command::Status(flags) => status::run(flags),
+        Command::OkToStop(flags) => status::ok_to_stop::run(flags),
         Command::Top(flags) => top::run(flags),
         Command::Upgrade(flags) => upgrade::run(flags),
         Command::Member(command) => member::run_member(command),

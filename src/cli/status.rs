@@ -1,8 +1,10 @@
 //! `kontiki status`: the state of every replica as one of them reports it, the findings, and what the cluster would survive.
 
 mod answer;
+mod applications;
 mod diagnosis;
 mod node_leases;
+pub mod ok_to_stop;
 mod survival;
 mod tolerance;
 
@@ -17,6 +19,7 @@ use answer::{Member, Status};
 use kontiki_console::connection::ConnectionFlags;
 use kontiki_console::terminal::inline;
 use kontiki_limits::breakdown::Part;
+use kontiki_operations::applications::APPLICATIONS;
 use kontiki_operations::status::CHECK;
 use kontiki_operations::status::finding::{AT_LIMIT, MEMORY_SHORT, NEAR_LIMIT};
 use kontiki_operations::status::workloads::{NOTES, Note};
@@ -33,6 +36,7 @@ const NOTABLE_SECONDS: f64 = 0.02;
     kontiki status -o json\n  \
     kontiki status --check\n  \
     kontiki status --strict\n  \
+    kontiki status --check-applications\n  \
     kontiki status --watch")]
 pub struct StatusFlags {
     #[command(flatten)]
@@ -49,9 +53,12 @@ pub struct StatusFlags {
     /// Like --check, but also exit with status 1 if there is any finding
     #[arg(long, conflicts_with = "watch")]
     strict: bool,
+    /// Exit with status 1 if the answer to "Can run applications?" is no, degraded or unknown
+    #[arg(long, conflicts_with = "watch")]
+    check_applications: bool,
     /// Instead of printing the status, watch the node leases for 12 seconds. Exit with status 1 if any is renewed too slowly
     /// for fast failover
-    #[arg(long, conflicts_with_all = ["watch", "output", "check", "strict"])]
+    #[arg(long, conflicts_with_all = ["watch", "output", "check", "strict", "check_applications"])]
     check_node_leases: bool,
 }
 
@@ -63,13 +70,15 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
     if flags.watch {
         return kontiki_console::block_on(live::run(&cluster));
     }
-    let mut answer = kontiki_console::block_on(cluster.status(&format!("{CHECK}=true&{NOTES}=true")))?;
+    let mut answer =
+        kontiki_console::block_on(cluster.status(&format!("{CHECK}=true&{NOTES}=true&{APPLICATIONS}=true")))?;
 
     add_lag(&mut answer);
     let status = Status::read(&answer).context("can't parse the status response")?;
     let tolerance = Tolerance::of(&status);
     let diagnoses = diagnosis::diagnose(&status, &tolerance);
     let survival = Survival::of(&status, &tolerance, &diagnoses);
+    let assessment = applications::read(&answer);
 
     match flags.output {
         Some(format) => {
@@ -91,8 +100,10 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
             let timing = timing(&status);
             let summary = &status.summary;
             println!(
-                "{table}{timing}\n{summary}{}{findings}{notes}\n{survival}{}",
+                "{table}{timing}\n{summary}{}{findings}{}{notes}\n{survival}{}{}",
                 memory(&status),
+                applications::problems(&assessment),
+                applications::answer(&assessment),
                 tolerance.last_line
             );
         }
@@ -107,6 +118,9 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
     match status.findings().first().filter(|_| flags.strict) {
         Some(worst) => {
             bail!("the status has findings. The most severe: {}", diagnosis::printed_message(&diagnoses, worst))
+        }
+        None if flags.check_applications && assessment.answer.is_alarm() => {
+            bail!("the application check has failed: {}", assessment.reason)
         }
         None => Ok(()),
     }
@@ -139,6 +153,10 @@ fn add_verdicts(answer: &mut Value, status: &Status, tolerance: &Tolerance, surv
         fields.set(&["problems"], member.problems.clone());
     }
     answer.set(&["findings"], serde_json::to_value(status.findings())?);
+    if answer.get(APPLICATIONS).is_none() {
+        let unknown = serde_json::to_value(applications::read(answer))?;
+        answer.set(&[APPLICATIONS], unknown);
+    }
     answer.set(&["survives"], serde_json::to_value(survival)?);
     answer.set(&["tolerance"], serde_json::to_value(tolerance)?);
     Ok(())

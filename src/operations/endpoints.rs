@@ -23,7 +23,7 @@ use crate::keys::{holders, revocations, rotation};
 use crate::members::{self, AUTHORITY, JOIN, LEADER, MEMBERS, TOKENS};
 use crate::release::{self, RELEASE, WAY_BACK};
 use crate::snapshot::{self, SNAPSHOT};
-use crate::{Server, settings, status, top, unreadable};
+use crate::{Server, applications, settings, status, top, unreadable};
 
 /// The paths that `/` lists.
 const LISTED_PATHS: &[&str] = &[
@@ -49,16 +49,7 @@ async fn route(server: &Arc<Server>, head: &Parts, path: &str, query: &Query) ->
     match path {
         STATUS => {
             only_get(head)?;
-            let run_checks = query.text(status::CHECK) == "true";
-            let delayed = async { if run_checks { Some(top::delayed_requests(server).await) } else { None } };
-            let (mut response, delayed) = tokio::join!(status::answer(server, run_checks), delayed);
-            if let Some(delayed) = delayed {
-                response["requests"] = serde_json::json!(delayed);
-            }
-            if query.text(status::workloads::NOTES) == "true" {
-                response[status::workloads::NOTES] = serde_json::json!(status::workloads::notes(server).await);
-            }
-            Ok(Some(pretty(&response)))
+            Ok(Some(pretty(&status::answer(server, head, query).await?)))
         }
         top::report::PATH => {
             only_get(head)?;
@@ -116,6 +107,7 @@ impl Operations for Server {
 
     fn authorized(&self, head: &Parts, info: &RequestInfo, user: &User, peer: &Peer) {
         self.status.controllers.note(info, user, &head.headers, peer.address);
+        self.status.applications.instances.note(info, user, &head.headers, peer.address);
     }
 
     fn notify_kubeadm<'a>(
@@ -144,6 +136,7 @@ impl Operations for Server {
         settings::write_metrics(&self.context.replica, text)?;
         release::report::write_metrics(&self.context, text)?;
         status::write_metrics(self, text)?;
+        applications::write_metrics(self, text)?;
         settings::write_gates(self.context.gates(), text)
     }
 

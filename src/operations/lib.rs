@@ -3,6 +3,8 @@
 //!
 //! This crate is internal. `src/released/server.rs` lists its released items.
 
+#[doc(hidden)]
+pub mod applications;
 pub mod diagnostics;
 mod endpoints;
 pub mod faults;

@@ -1,4 +1,4 @@
-//! The last part of `kontiki status`: would the cluster survive the loss of a machine, a power cut, the loss of the site, and the
+//! The last part of `kontiki status`: would the control plane survive the loss of a machine, a power cut, the loss of the site, and the
 //! next 60 days? An answer is yes only with evidence for it, and no finding against it.
 
 use std::collections::BTreeMap;
@@ -62,6 +62,9 @@ impl Survival {
                     let reason = printed_message(diagnoses, finding);
                     *current = Answer { quotes_finding: true, ..Answer::new(verdict, reason) };
                 }
+            }
+            if current.answer == Verdict::Yes {
+                current.reason += " (control plane only)";
             }
         }
         Survival(answers)

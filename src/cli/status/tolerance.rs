@@ -1,5 +1,6 @@
 //! Whether a cluster tolerates the failure of another replica, and what to do if it doesn't.
 
+use kontiki_operations::applications::stop::{Health, Voter};
 use kontiki_operations::status::finding::{Question, Severity};
 use kontiki_raft::Role;
 use serde::Serialize;
@@ -90,7 +91,11 @@ struct Voters<'s> {
     members: Vec<&'s Member>,
 }
 
-impl Voters<'_> {
+impl<'s> Voters<'s> {
+    fn of(status: &'s Status) -> Voters<'s> {
+        Voters { status, members: status.replicas.iter().filter(|member| member.is_voter()).collect() }
+    }
+
     fn condition(&self, voter: &Member) -> Condition {
         match Condition::of(voter) {
             // A stranded replica lacks log entries that the witness has purged.
@@ -212,9 +217,20 @@ impl Voters<'_> {
     }
 }
 
+/// The health of each voter, by the same rules as [`Tolerance`].
+pub fn voter_health(status: &Status) -> Vec<Voter<'_>> {
+    let voters = Voters::of(status);
+    let health = |member: &Member| match voters.condition(member) {
+        Condition::Healthy => Health::Healthy,
+        Condition::Down => Health::Down,
+        _ => Health::Impaired,
+    };
+    voters.members.iter().map(|&member| Voter { name: &member.name, health: health(member) }).collect()
+}
+
 impl Tolerance {
     pub fn of(status: &Status) -> Tolerance {
-        let voters = Voters { status, members: status.replicas.iter().filter(|member| member.is_voter()).collect() };
+        let voters = Voters::of(status);
         let has_leader = voters.members.iter().any(|voter| voter.role() == Some(Role::Leader));
         let has_quorum = has_leader && voters.answering() >= voters.quorum();
         let failures = if has_quorum { voters.healthy().saturating_sub(voters.quorum()) } else { 0 };

@@ -14,6 +14,7 @@ use http::StatusCode;
 use kontiki_api::object::Fields;
 use kontiki_console::connection::{Cluster, Member, Request, error_response, is_unanswered, status_code};
 use kontiki_console::describe;
+use kontiki_operations::applications::APPLICATIONS;
 use kontiki_operations::diagnostics::redact::Redactor;
 use kontiki_operations::diagnostics::{DIAGNOSTICS, Diagnostics};
 use kontiki_operations::status::CHECK;
@@ -42,14 +43,15 @@ const LOG: &str = "log.txt";
 /// Fails only if no replica lists the members, or if the user may not read the status.
 pub(super) async fn collect(cluster: &Cluster, time_limit: Duration) -> anyhow::Result<Bundle> {
     cluster.reach().await?;
-    let (roster, status) = match cluster.status_within(&format!("{CHECK}=true&{NOTES}=true"), time_limit).await {
-        Ok(status) => (status.clone(), Ok(status)),
-        Err(error) if is_forbidden(&error) => return Err(error),
-        Err(error) => match roster_from_top(cluster, time_limit).await {
-            Some(roster) => (roster, Err(error)),
-            None => return Err(error),
-        },
-    };
+    let (roster, status) =
+        match cluster.status_within(&format!("{CHECK}=true&{NOTES}=true&{APPLICATIONS}=true"), time_limit).await {
+            Ok(status) => (status.clone(), Ok(status)),
+            Err(error) if is_forbidden(&error) => return Err(error),
+            Err(error) => match roster_from_top(cluster, time_limit).await {
+                Some(roster) => (roster, Err(error)),
+                None => return Err(error),
+            },
+        };
     let identifiers = |member: &Value| ["name", "address"].map(|key| member.text_at(&[key]).to_owned());
     let redactor = Redactor::keeping(roster.list_at(&["replicas"]).iter().flat_map(identifiers));
     let collector = Collector { cluster, members: cluster.members(&roster), redactor, time_limit };

@@ -10,7 +10,7 @@ mod findings;
 pub(crate) mod kubeadm;
 mod objects;
 mod permissions;
-mod preflight;
+pub(crate) mod preflight;
 mod rehearsal;
 pub mod report;
 pub mod statement;

@@ -21,8 +21,8 @@ use kontiki_resources::release::previous;
 
 /// By the version skew policy, a kubelet may be this many minor releases older than the API, and a controller manager or
 /// a scheduler one. None may be newer.
-const KUBELET_SKEW: u32 = 3;
-const CONTROLLER_SKEW: u32 = 1;
+pub(crate) const KUBELET_SKEW: u32 = 3;
+pub(crate) const CONTROLLER_SKEW: u32 = 1;
 /// Their label `component` in the mirror pods of kubeadm and most distributions.
 const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 const LEASES: &str = "leases.coordination.k8s.io/kube-system/";

@@ -38,17 +38,20 @@ struct LeaseActivity {
     version: Option<(Revision, Instant)>,
 }
 
+/// For a leader election request, returns the component's position in [`COMPONENTS`].
+pub(crate) fn elected_component(info: &RequestInfo, user: &User, headers: &HeaderMap) -> Option<usize> {
+    if info.resource != "leases" || info.namespace != "kube-system" {
+        return None;
+    }
+    let index = COMPONENTS.iter().position(|name| *name == info.name)?;
+    let is_elector = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().ends_with(b"/leader-election"));
+    (is_elector || user.name.strip_prefix("system:") == Some(&info.name)).then_some(index)
+}
+
 impl Controllers {
     /// Records a request if it is a leader election request. Call this for every authorized request.
     pub fn note(&self, info: &RequestInfo, user: &User, headers: &HeaderMap, from: SocketAddr) {
-        if info.resource != "leases" || info.namespace != "kube-system" {
-            return;
-        }
-        let Some(index) = COMPONENTS.iter().position(|name| *name == info.name) else { return };
-        let is_elector = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().ends_with(b"/leader-election"));
-        if !is_elector && user.name.strip_prefix("system:") != Some(&info.name) {
-            return;
-        }
+        let Some(index) = elected_component(info, user, headers) else { return };
         let lease = &mut self.0.lock()[index];
         if info.verb != Verb::Get {
             lease.writer = Some(from);

@@ -2,7 +2,7 @@
 //!
 //! A *finding* is one thing that is wrong or unknown. Each member checks itself and sends a *report*, which `reports` collects and
 //! `compare` checks against the others. `summary` and `controllers` derive more findings from this replica's state. `response`
-//! builds the JSON from which `kontiki status` answers its four questions. What must never happen:
+//! builds the JSON from which `kontiki status` says what the control plane survives. What must never happen:
 //!
 //! - A subsystem counts as healthy without fresh evidence. A missing, overdue or unreadable report is a finding.
 //! - The status waits for a quorum, or for a member that hangs.
@@ -36,6 +36,7 @@ use self::reports::{Freshness, MemberFindings, Reports};
 pub(crate) use self::response::answer;
 use self::summary::Summary;
 use super::Server;
+use super::applications::{self, Applications};
 use super::unreadable::Scanner;
 
 /// The query parameter that makes all members check themselves now. Without it, the status uses their last reports.
@@ -50,6 +51,7 @@ pub struct Status {
     /// Held while the [`workloads`] are scanned, so that status requests occupy at most one thread with that.
     workload_scan: Arc<tokio::sync::Mutex<()>>,
     pub controllers: Controllers,
+    pub(crate) applications: Applications,
     /// The backup sender, if a backup is configured. Replaced when the backup encryption key changes.
     pub backup: ArcSwapOption<Backup>,
     /// The PKI files and other credentials currently in use, which the backup includes.
@@ -73,7 +75,7 @@ impl Status {
     }
 }
 
-/// Periodically fetches the members' reports, and logs new findings.
+/// Periodically fetches the members' reports, logs new findings, and runs the application checks.
 pub async fn follow(server: Arc<Server>) {
     let replica = &server.context.replica;
     let status = &server.status;
@@ -84,13 +86,14 @@ pub async fn follow(server: Arc<Server>) {
         let fetch = async {
             status.reports.fetch(replica, members(), Freshness::Periodic).await;
             findings(&server, &Summary::of(&server, &[]));
+            applications::assess(&server, Freshness::Periodic).await;
         };
         tokio::join!(fetch, tokio::time::sleep(reports::INTERVAL));
     }
 }
 
 /// All findings, the most severe first. Uses only cached reports and local state, so it never blocks.
-fn findings(server: &Server, summary: &Summary) -> Vec<Finding> {
+pub(crate) fn findings(server: &Server, summary: &Summary) -> Vec<Finding> {
     let replica = &server.context.replica;
     let status = &server.status;
     let problems = replica.problems();

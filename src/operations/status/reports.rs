@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::compare::{self, Clock};
 use super::finding::{EARLIER_RELEASE, Finding, NO_LISTENER, SILENT};
 use super::off_site::{MemberSite, SiteReport};
+use crate::applications::Observations;
 
 /// How often a replica fetches the reports in the background, for its log and its metrics.
 pub const INTERVAL: Duration = Duration::from_secs(30);
@@ -69,6 +70,8 @@ pub struct Report {
     pub memory_part_bytes: Option<BTreeMap<String, u64>>,
     /// Where the member and its backup are. `None` for a replica without a backup, if the check hangs, and in earlier releases.
     pub site: Option<SiteReport>,
+    /// The evidence for the application checks. `None` in earlier releases.
+    pub observations: Option<Observations>,
 }
 
 struct Received {
@@ -152,6 +155,10 @@ impl Reports {
 
     pub fn memory_part_bytes(&self, member: NodeId) -> Option<BTreeMap<String, u64>> {
         self.latest.lock().get(&member)?.current_report()?.memory_part_bytes.clone()
+    }
+
+    pub(crate) fn observations(&self, member: NodeId) -> Option<Observations> {
+        self.latest.lock().get(&member)?.current_report()?.observations.clone()
     }
 
     /// Whether the member takes part in Raft, but can't serve the API because its listener is down.

@@ -4,24 +4,60 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use http::request::Parts;
+use kontiki_api::error::ApiError;
+use kontiki_auth::User;
 use kontiki_backup::sender::Backup;
+use kontiki_base::request::Query;
 use kontiki_raft::{MemberInfo, NodeId, Replica, ReplicaStatus, Unreachable};
 use serde_json::{Value, json};
 
-use super::findings;
 use super::off_site::OffSite;
 use super::reports::Freshness;
 use super::summary::Summary;
-use crate::Server;
+use super::workloads::{self, NOTES};
+use super::{CHECK, findings};
+use crate::applications::{self, APPLICATIONS, STOP};
 use crate::settings::Published;
+use crate::{Server, top};
 
 /// How long the status waits for the change history, whose disk may hang.
 const HISTORY_TIMEOUT: Duration = Duration::from_millis(500);
 
 type MemberStatus = Result<ReplicaStatus, Unreachable>;
 
-/// The status of the cluster, as this replica sees it. With `run_checks`, all members check themselves first.
-pub(crate) async fn answer(server: &Arc<Server>, run_checks: bool) -> Value {
+/// The status, with the optional parts that the query requests.
+pub(crate) async fn answer(server: &Arc<Server>, head: &Parts, query: &Query) -> Result<Value, ApiError> {
+    let user = head.extensions.get::<Arc<User>>().ok_or_else(|| ApiError::internal("the request has no user"))?;
+    let wants = |part: &str| query.text(part) == "true";
+    let run_checks = wants(CHECK) || query.get(STOP).is_some();
+
+    let delayed = OptionFuture::from(run_checks.then(|| top::delayed_requests(server)));
+    let (mut response, delayed) = tokio::join!(control_plane(server, run_checks), delayed);
+    if let Some(delayed) = delayed {
+        response["requests"] = json!(delayed);
+    }
+
+    // These parts come second, because they use the members' fresh reports.
+    let notes = OptionFuture::from(wants(NOTES).then(|| workloads::notes(server)));
+    let assessment = OptionFuture::from(wants(APPLICATIONS).then(|| applications::assess_for(server, user)));
+    let (notes, assessment) = tokio::join!(notes, assessment);
+    if let Some(notes) = notes {
+        response[NOTES] = json!(notes);
+    }
+    if let Some(assessment) = assessment {
+        response[APPLICATIONS] = json!(assessment);
+    }
+    if let Some(machine) = query.get(STOP) {
+        let impact = applications::impact_for(server, user, machine).await?;
+        response[STOP] = json!(impact);
+    }
+    Ok(response)
+}
+
+/// The status of the control plane, as this replica sees it. With `run_checks`, all members check themselves first.
+async fn control_plane(server: &Arc<Server>, run_checks: bool) -> Value {
     let replica = &server.context.replica;
     let own_checks = server.status.reports.fetch(replica, run_checks.then(|| replica.id()).into_iter(), Freshness::Now);
     let checklist = async { if run_checks { Some(crate::keys::checklist::open_items(server).await) } else { None } };

@@ -34,7 +34,7 @@ pub struct Summary {
 
 impl Summary {
     /// `silent` are the members that have just failed to answer.
-    pub(super) fn of(server: &Server, silent: &[&str]) -> Summary {
+    pub(crate) fn of(server: &Server, silent: &[&str]) -> Summary {
         let replica = &server.context.replica;
         let view = server.context.replica.store().view();
         let (published, setting_differences) = Published::of(replica);

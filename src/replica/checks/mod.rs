@@ -38,6 +38,7 @@ pub(super) use self::failure::record_failure;
 use self::growth::Growth;
 use self::rehearsal::Outcome;
 use kontiki_operations::Server;
+use kontiki_operations::applications::Observations;
 use kontiki_operations::status::finding::*;
 use kontiki_operations::status::off_site::SiteReport;
 use kontiki_operations::status::reports::Report;
@@ -147,6 +148,7 @@ impl Checks {
             memory_part_bytes: memory
                 .map(|memory| Part::ALL.map(|part| (part.key().to_owned(), memory.bytes(part))).into()),
             site,
+            observations: Some(Observations::of(self.server.as_deref())),
         }
     }
 

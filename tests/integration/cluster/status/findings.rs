@@ -59,7 +59,7 @@ fn overwritten_key_is_found_before_the_power_cut_and_fails_only_the_strict_check
     let cluster = cluster.launch();
     let text = sound(&cluster);
     // The timing is shown only on a slow machine.
-    assert!(text.lines().count() <= if text.contains("Measured by") { 21 } else { 15 }, "{text}");
+    assert!(text.lines().count() <= if text.contains("Measured by") { 22 } else { 16 }, "{text}");
     assert_has(&text, &["Survives a cluster-wide power cut?     yes: ", "the site?         no: no backup\n"]);
 
     fs::write(&file, encryption(&[("one", 'C')])).unwrap();

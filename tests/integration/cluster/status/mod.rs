@@ -1,8 +1,11 @@
 //! The findings of `kontiki status`, and its answers to what the cluster would survive.
 
+mod applications;
+mod benchmarks;
 mod causes;
 mod damage;
 mod findings;
+mod ok_to_stop;
 mod reality;
 mod site;
 mod workloads;
