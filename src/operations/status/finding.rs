@@ -292,7 +292,8 @@ impl Onsets {
             let key = FindingId { part: *part, cause: cause.clone(), member: member.clone(), subject: subject.clone() };
             let is_logged_elsewhere = matches!(part, Raft | VirtualIp | Backup | Settings | Release);
             if !before.contains_key(&key) && !is_logged_elsewhere && *severity != Unknown {
-                tracing::warn!(part = label(part), cause, "the status has a new finding: {message}");
+                let member = (!member.is_empty()).then_some(member.as_str());
+                tracing::warn!(part = label(part), cause, member, "the status has a new finding: {message}");
             }
             let since = before.get(&key).cloned().unwrap_or_else(|| Time::now().to_string());
             finding.since = Some(self.0.entry(key).or_insert(since).clone());
