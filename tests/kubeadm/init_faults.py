@@ -28,12 +28,18 @@ def check_nodes(site: Site) -> None:
 
     # metrics-server verifies a kubelet in this way.
     context = ssl.create_default_context(cafile=site["n1"].path("/var/lib/kontiki/pki/ca.crt"))
-    for machine in site.running():
+    for machine in (site[name] for name in NODES):
         with socket.create_connection((machine.address, 10250), timeout=10) as connection:
             context.wrap_socket(connection, server_hostname=machine.address).close()
 
     bundle = site["n1"].run("kontiki support-bundle - | tar xzO --wildcards '*/machine/*'")
     check("kontiki-kubelet.service" in bundle and "the host checks pass" in bundle, bundle)
+
+    # Without the cluster, the command fails, but writes this machine's files unless they would replace a bundle.
+    offline = "! kontiki support-bundle /tmp/offline.tar.gz --kubeconfig /absent"
+    listing = site["n1"].run(f"{offline} && tar tzf /tmp/offline.tar.gz")
+    check("machine/checks.json" in listing and "machine/units.json" in listing, listing)
+    site["n1"].run(f"echo earlier >/tmp/offline.tar.gz && {offline} && grep -x earlier /tmp/offline.tar.gz")
 
 
 def reload_firewall(site: Site) -> None:
@@ -84,8 +90,8 @@ def pull_plug(site: Site) -> None:
 
 
 def boot_without_quorum(site: Site) -> None:
-    for machine in site.running():
-        machine.switch_off()
+    site["n2"].switch_off()
+    site["n3"].switch_off()
     site["n1"].switch_on()
     site["n1"].run("timeout 120 systemctl start multi-user.target")
     for unit in ("kubelet", "kube-proxy", "pod-network", "node-repair", "controller-manager", "scheduler"):
