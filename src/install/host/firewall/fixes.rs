@@ -58,7 +58,9 @@ pub fn commands(table: &Table, chain: &BaseChain, exception: Exception) -> Vec<S
     match exception {
         Exception::Port { source, port } => match manager(table) {
             Manager::Ufw => vec![format!("ufw prepend allow proto tcp from {source} to any port {port}")],
-            Manager::Firewalld => firewalld(format!("--add-port={port}/tcp")),
+            Manager::Firewalld => firewalld(format!(
+                "--add-rich-rule='rule family=ipv4 source address={source} port port={port} protocol=tcp accept'"
+            )),
             Manager::Iptables { program } => vec![iptables(program, format!("-s {source} -p tcp --dport {port}"))],
             Manager::Nft { family } => vec![nft(family, format!("ip saddr {source} tcp dport {port}"))],
         },
