@@ -20,8 +20,8 @@ use crate::step::Effects;
 use crate::{node, paths, units};
 
 const SERVICE_CIDR_PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
-/// The pod range in the packaged units.
-const DEFAULT_POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
+/// Stands in for a CNI add-on's range. Unlike a guess, it overlaps nothing.
+const UNKNOWN_POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32);
 
 #[derive(Debug, Default)]
 pub struct InspectOptions {
@@ -160,6 +160,8 @@ fn check_manual(effects: &Effects<'_>, facts: &Facts, requested: Option<Ipv4Addr
         // The credentials may be elsewhere, or the replicas may be too old to describe the cluster.
         problems.extend(add_peers(effects, &mut intent).map(|problem| problem.warning_if(true)));
         intent.ranges = manual_ranges(effects, facts);
+        // Without the range, a firewall fix would be wrong. The missing routes or the stopped unit are reported instead.
+        intent.ranges.take_if(|ranges| intent.pod_network && ranges.pods == UNKNOWN_POD_RANGE);
     }
 
     // The member and the node may have other names than the host.
@@ -192,7 +194,7 @@ fn manual_ranges(effects: &Effects<'_>, facts: &Facts) -> Option<Ranges> {
     let services = service_cidr.list_at(&["spec", "cidrs"]).iter().find_map(|cidr| cidr.as_str()?.parse().ok())?;
 
     let pod_route = facts.network.routes.iter().find(|route| route.is_ours);
-    let pods = pod_route.map_or(DEFAULT_POD_RANGE, |route| Ipv4Net::new_assert(route.destination.addr(), 16).trunc());
+    let pods = pod_route.map_or(UNKNOWN_POD_RANGE, |route| Ipv4Net::new_assert(route.destination.addr(), 16).trunc());
     Some(Ranges { pods, services })
 }
 
