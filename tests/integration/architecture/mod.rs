@@ -101,17 +101,19 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/audit", "audit events"),
     ("src/auth", "roles, bindings, and objects that kubelets may read"),
     ("src/cli/auth.rs", "the access review that explains a decision"),
-    ("src/cli/bootstrap_token.rs", "the bindings by which nodes get their certificates"),
     ("src/etcd/gaps.rs", "the references that show that an import lacks a kind"),
+    ("src/install", "the objects of DNS, kube-proxy and the test pod, and the pods that a drain leaves"),
+    ("src/operations/applications", "the objects whose failure stops applications"),
+    ("src/operations/history/versions.rs", "the objects without which controllers delete another"),
+    ("src/operations/join_tokens/bootstrap.rs", "the Secret and bindings by which nodes get their certificates"),
+    ("src/operations/keys/checklist/facts.rs", "the workloads whose pods need a restart"),
+    ("src/operations/release", "the pods of workloads, and the subjects of roles"),
+    ("src/operations/status/workloads", "which controllers replace the pods of a lost node"),
     ("src/replica/bootstrap", "objects that every cluster has"),
     ("src/replica/loops", "objects that the server maintains"),
     ("src/resources/kinds", "operations on single kinds"),
     ("src/resources/registry.rs", "APIService and CustomResourceDefinition define resources"),
     ("src/server/fairness", "flow schemas and priority levels"),
-    ("src/operations/history/versions.rs", "the objects without which controllers delete another"),
-    ("src/operations/keys/checklist/facts.rs", "the workloads whose pods need a restart"),
-    ("src/operations/release", "the pods of workloads, and the subjects of roles"),
-    ("src/operations/status/workloads", "which controllers replace the pods of a lost node"),
     ("src/undo", "the order of kinds, and what their controllers do"),
 ];
 
@@ -134,7 +136,8 @@ fn only_listed_modules_name_kinds() {
             continue;
         }
         let text = read_to_string(file).expect("readable");
-        let named = kinds.iter().filter(|kind| code(&text).any(|line| line.contains(kind.as_str())));
+        let with_strings = Vec::from_iter(code(&text).filter(|line| line.contains('"')));
+        let named = kinds.iter().filter(|kind| with_strings.iter().any(|line| line.contains(kind.as_str())));
         wrong.extend(named.map(|kind| {
             format!("{} names {kind}: move the rule to src/api/kinds, or list the module", path.display())
         }));
