@@ -1,5 +1,6 @@
 //! The node's side of the kubelet serving certificate, which metrics-server verifies with the cluster's CA.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -8,6 +9,7 @@ use kontiki_pki::pem;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::ParsedExtension;
 
+use super::approver::Host;
 use super::backoff::Backoff;
 use super::{kubelet, repair};
 use crate::machine::{File, Machine};
@@ -18,11 +20,15 @@ const SERVING_CERTIFICATE: &str = "/var/lib/kubelet/pki/kubelet-server-current.p
 /// The fingerprint of the kubelet's client certificate, for the approver, which can't read the kubelet's files.
 pub const CREDENTIAL_ID: &str = "/run/kontiki-node/credential-id";
 
-/// Fails until the kubelet can serve `kubectl logs` and `kubectl exec`.
-pub fn check_serving_certificate(machine: &dyn Machine) -> Result<()> {
+/// Fails until the kubelet can serve `kubectl logs`, `kubectl exec` and metrics at `address`.
+pub fn check_serving_certificate(machine: &dyn Machine, address: Ipv4Addr) -> Result<()> {
+    // On a replaced machine, the first certificate may be for the previous machine's address.
+    let is_outdated =
+        certified_hosts(machine, SERVING_CERTIFICATE)?.is_some_and(|hosts| !hosts.contains(&Host::Ip(address.into())));
+    let has_certificate = machine.exists(SERVING_CERTIFICATE)? && !is_outdated;
     ensure!(
-        machine.exists(SERVING_CERTIFICATE)? || !kubelet::requests_serving_certificate(machine)?,
-        "the kubelet has no serving certificate yet: on a replica, see `kubectl get csr` and `journalctl -u {}`",
+        has_certificate || !kubelet::requests_serving_certificate(machine)?,
+        "the kubelet has no serving certificate for {address} yet: on a replica, see `kubectl get csr` and `journalctl -u {}`",
         units::CSR_APPROVER
     );
     Ok(())
@@ -60,8 +66,16 @@ impl RotationFollower {
 }
 
 /// The first certificate in a PEM file, as DER.
-pub fn read_certificate(machine: &dyn Machine, path: &str) -> Result<Option<Vec<u8>>> {
+fn read_certificate(machine: &dyn Machine, path: &str) -> Result<Option<Vec<u8>>> {
     Ok(machine.read_text(path)?.and_then(|text| Some(pem::chain(&text).first()?.to_vec())))
+}
+
+/// The subject alternative names of the first certificate in a PEM file.
+pub fn certified_hosts(machine: &dyn Machine, path: &str) -> Result<Option<Vec<Host>>> {
+    let Some(der) = read_certificate(machine, path)? else { return Ok(None) };
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).with_context(|| format!("{path} is corrupt"))?;
+    let names = certificate.subject_alternative_name()?.with_context(|| format!("{path} names no hosts"))?;
+    Ok(Some(names.value.general_names.iter().filter_map(Host::from_general_name).collect()))
 }
 
 fn issuer_key_id(machine: &dyn Machine, path: &str) -> Result<Option<Vec<u8>>> {
@@ -80,8 +94,10 @@ mod tests {
     use super::*;
     use crate::machine::fake::FakeMachine;
 
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 3);
+
     fn certificate_of_new_ca() -> String {
-        let mut parameters = CertificateParams::new(["n1".to_owned()]).unwrap();
+        let mut parameters = CertificateParams::new([ADDRESS.to_string()]).unwrap();
         parameters.use_authority_key_identifier_extension = true;
         parameters.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
     }
@@ -94,11 +110,12 @@ mod tests {
         machine.put(KUBELET_CERTIFICATE, &old);
         machine.put(SERVING_CERTIFICATE, &old);
         follower.run(&machine).unwrap();
-        check_serving_certificate(&machine).unwrap();
+        check_serving_certificate(&machine, ADDRESS).unwrap();
+        check_serving_certificate(&machine, Ipv4Addr::new(192, 168, 10, 33)).unwrap_err();
 
         machine.put(KUBELET_CERTIFICATE, &certificate_of_new_ca());
         follower.run(&machine).unwrap();
-        check_serving_certificate(&machine).unwrap_err();
+        check_serving_certificate(&machine, ADDRESS).unwrap_err();
 
         for _ in 0..60 {
             machine.put(SERVING_CERTIFICATE, &old);

@@ -6,13 +6,13 @@ use toml_edit::{DocumentMut, Item};
 
 use crate::host::{Check, Problem};
 use crate::machine::{Entry, Machine, Program};
+use crate::paths::CNI_CONFIG_DIR;
 
 /// Where the kubelet and `ctr` look for containerd.
 const SOCKET: &str = "/run/containerd/containerd.sock";
 const DEBIAN_PLUGIN_DIR: &str = "/usr/lib/cni";
 /// Where network add-ons install their plugins.
 const ADD_ON_PLUGIN_DIR: &str = "/opt/cni/bin";
-const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
 
 /// containerd 1 has one CRI section, and containerd 2 splits it.
 const CRI: &str = "io.containerd.grpc.v1.cri";

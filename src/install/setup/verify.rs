@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::cluster::{ApiAddress, ClusterSettings, serves_https};
 use crate::machine::Connection;
-use crate::record::{API_PORT, Record};
+use crate::ports::API_PORT;
+use crate::record::Record;
 use crate::step::{Effects, Step, Task};
 use crate::units::UnitStatus;
 use crate::{host, node, paths, units};
@@ -127,7 +128,8 @@ fn node_is_ready(effects: &Effects<'_>, record: &Record) -> Result<()> {
         "the kubelet has no certificate from {} yet: on a replica, see `kubectl get csr`",
         record.settings.api_address.url()
     );
-    let node = effects.cluster.get(&format!("/api/v1/nodes/{}", record.name))?;
+    let node = effects.cluster.get(&format!("/api/v1/nodes/{}", record.name)).context(
+"can't read the Node. If a worker's certificate has expired or the API address has changed, join with a new token")?;
     let node = node.with_context(|| format!("the Node is missing. If it was deleted, restart {}", units::KUBELET))?;
     let is_our_address = |entry: &Value| entry.text_at(&["address"]).parse() == Ok(record.address);
     ensure!(
@@ -149,7 +151,7 @@ fn node_is_ready(effects: &Effects<'_>, record: &Record) -> Result<()> {
         let ready = ready.context("the kubelet has not reported its status")?;
         ensure!(ready["status"] == "True", "the node is not Ready: {}", ready.text_at(&["message"]));
     }
-    node::check_serving_certificate(effects.machine)
+    node::check_serving_certificate(effects.machine, record.address)
 }
 
 fn backup_works(effects: &Effects<'_>, record: &Record) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The service `kontiki-csr-approver`, which approves kubelet serving certificates. Kubernetes leaves that to the installer.
 //!
-//! It runs on every replica, without leader election: an approval is conditional on the request's `resourceVersion`. It never denies a
-//! request, so another replica or an administrator can still approve it.
+//! It runs on every replica, without leader election: an approval is conditional on the request's `resourceVersion`. It denies only
+//! outdated requests. Another replica or an administrator can still approve the others.
 
 mod policy;
 mod request;
@@ -18,11 +18,10 @@ use kontiki_pki::kubeconfig::Kubeconfig;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use self::policy::{Policy, SIGNER};
-use self::request::Host;
-pub use self::request::ServingRequest;
+use self::policy::{Policy, SIGNER, Verdict};
+pub use self::request::{Host, ServingRequest};
 use super::backoff::Backoff;
-use super::certificates::{CREDENTIAL_ID, read_certificate};
+use super::certificates::{CREDENTIAL_ID, certified_hosts};
 use super::journal::ErrorLog;
 use super::load_record;
 use crate::machine::Machine;
@@ -76,7 +75,7 @@ impl Approver<'_> {
                         Some(policy) => policy,
                         None => &*policy.insert(load_policy(self.machine, &cluster).await?),
                     };
-                    pending.log(self.machine, object, approve(&cluster, policy, object).await);
+                    pending.log(self.machine, object, decide(&cluster, policy, object).await);
                 }
                 self.pending.insert(uid.to_owned(), pending);
             }
@@ -94,16 +93,16 @@ impl PendingRequest {
         PendingRequest { reviews: Backoff::new(POLL_INTERVAL, MAX_RETRY_DELAY), logged_reason: String::new() }
     }
 
-    fn log(&mut self, machine: &dyn Machine, object: &Value, outcome: Result<()>) {
+    fn log(&mut self, machine: &dyn Machine, object: &Value, outcome: Result<String>) {
         let request = format!("{} from {}", object["metadata"]["name"], object["spec"]["username"]);
         match outcome {
-            Ok(()) => machine.report(&format!("approved {request}")),
+            Ok(decision) => machine.report(&format!("{request}: {decision}")),
             // Another replica was faster.
             Err(error) if status_code(&error) == Some(StatusCode::CONFLICT) => {}
             Err(error) => {
                 let reason = kontiki_console::describe(&error);
                 if reason != self.logged_reason {
-                    machine.report(&format!("not approving {request}: {reason}"));
+                    machine.report(&format!("{request}: left pending: {reason}"));
                     self.logged_reason = reason;
                 }
             }
@@ -111,20 +110,30 @@ impl PendingRequest {
     }
 }
 
-async fn approve(cluster: &Cluster, policy: &Policy, object: &Value) -> Result<()> {
-    policy.check(object)?;
+/// Approves or denies a request, and describes the decision.
+async fn decide(cluster: &Cluster, policy: &Policy, object: &Value) -> Result<String> {
+    let (condition, reason, decision) = match policy.check(object)? {
+        Verdict::Approve => ("Approved", "AutoApproved", "approved".to_owned()),
+        Verdict::Outdated(host) => {
+            ("Denied", "AddressMismatch", format!("denied, because the Node doesn't have the address {host}"))
+        }
+    };
 
-    let mut approved = object.clone();
-    let message = format!("Approved by kontiki-csr-approver on {}", policy.record.name);
-    approved["status"] =
-        json!({"conditions": [{"type": "Approved", "status": "True", "reason": "AutoApproved", "message": message}]});
+    let mut decided = object.clone();
+    let message = format!("kontiki-csr-approver on {}: {decision}", policy.record.name);
+    decided["status"] =
+        json!({"conditions": [{"type": condition, "status": "True", "reason": reason, "message": message}]});
     let path = format!("{REQUESTS}/{}/approval", escape(object.text_at(&["metadata", "name"])));
     let request = Request::supervised_write(Method::PUT, &path).header("content-type", "application/json")?;
-    cluster.bytes(&request.body(approved.to_string())).await.map(drop)
+    cluster.bytes(&request.body(decided.to_string())).await?;
+    Ok(decision)
 }
 
 async fn load_policy(machine: &dyn Machine, cluster: &Cluster) -> Result<Policy> {
-    let mut control_plane = replica_hosts(machine)?;
+    // This certificate includes the operator's `tls-san`.
+    let path = format!("{}/apiserver.crt", paths::PKI_DIR);
+    let mut control_plane =
+        certified_hosts(machine, &path)?.with_context(|| format!("found no certificate in {path}"))?;
     let membership = cluster.json(&Request::get("/kontiki/members")).await?;
     ensure!(membership["confirmed"] == true, "the replica can't confirm the list of members");
     for member in membership.list_at(&["members"]) {
@@ -138,15 +147,6 @@ async fn load_policy(machine: &dyn Machine, cluster: &Cluster) -> Result<Policy>
         control_plane,
         nodes: cluster.json(&Request::get("/api/v1/nodes")).await?.list_at(&["items"]).to_vec(),
     })
-}
-
-/// The hosts in the replica's serving certificate, which include the operator's `tls-san`.
-fn replica_hosts(machine: &dyn Machine) -> Result<Vec<Host>> {
-    let path = format!("{}/apiserver.crt", paths::PKI_DIR);
-    let der = read_certificate(machine, &path)?.with_context(|| format!("found no certificate in {path}"))?;
-    let (_, certificate) = x509_parser::parse_x509_certificate(&der).with_context(|| format!("{path} is corrupt"))?;
-    let names = certificate.subject_alternative_name()?.with_context(|| format!("{path} names no hosts"))?;
-    Ok(names.value.general_names.iter().filter_map(Host::from_general_name).collect())
 }
 
 fn escape(text: &str) -> String {

@@ -15,6 +15,14 @@ use crate::record::Record;
 
 pub const SIGNER: &str = "kubernetes.io/kubelet-serving";
 
+#[derive(Debug, PartialEq)]
+pub enum Verdict {
+    Approve,
+    /// The Node doesn't have this address. A kubelet on a moved or replaced machine first asks for the Node's previous addresses, and
+    /// then waits 15 minutes unless that request is denied.
+    Outdated(Host),
+}
+
 /// What one replica knows when it decides.
 pub struct Policy {
     pub record: Record,
@@ -27,7 +35,7 @@ pub struct Policy {
 
 impl Policy {
     /// Fails with the reason if the CertificateSigningRequest `object` must stay pending.
-    pub fn check(&self, object: &Value) -> Result<()> {
+    pub fn check(&self, object: &Value) -> Result<Verdict> {
         let spec = &object["spec"];
         ensure!(spec["signerName"] == SIGNER, "it is for another signer");
         let user = spec.text_at(&["username"]);
@@ -40,12 +48,18 @@ impl Policy {
         let request = ServingRequest::parse(&block.context("the request is not one PEM block")?.der)?;
         ensure!(request.common_name == user, "the common name is not the requester's");
 
+        let node = self.nodes.iter().find(|node| node["metadata"]["name"] == name).context("the Node doesn't exist")?;
+        if let Some(host) = request.hosts.iter().find(|host| !has_address(node, host)) {
+            return Ok(Verdict::Outdated(host.clone()));
+        }
+
         let credential = spec["extra"]["authentication.kubernetes.io/credential-id"][0].as_str();
         let is_local =
             name == self.record.name && credential.is_some() && credential == self.local_credential.as_deref();
         let local_hosts = [Host::parse(&self.record.name), Host::Ip(self.record.address.into())];
         let mut unproven = request.hosts.iter().filter(|host| !(is_local && local_hosts.contains(host)));
-        unproven.try_for_each(|host| self.check_host(name, host))
+        unproven.try_for_each(|host| self.check_host(name, host))?;
+        Ok(Verdict::Approve)
     }
 
     fn check_host(&self, node_name: &str, host: &Host) -> Result<()> {
@@ -56,11 +70,9 @@ impl Policy {
         ensure!(!self.is_cluster_internal(host), "{host} is reserved for Services, pods or local connections");
         ensure!(matches!(host, Host::Ip(_)) || *host == Host::parse(node_name), "{host} is not the node's name");
 
-        let claimants = self.nodes.iter().filter(|node| has_address(node, host));
-        let (own, others): (Vec<_>, Vec<_>) = claimants.partition(|node| node["metadata"]["name"] == node_name);
-        ensure!(!own.is_empty(), "{host} is not among the Node's addresses");
         // A machine may take over the address of a dead one.
-        ensure!(!others.into_iter().any(is_ready), "another ready node has the address {host}");
+        let mut others = self.nodes.iter().filter(|node| node["metadata"]["name"] != node_name && is_ready(node));
+        ensure!(!others.any(|node| has_address(node, host)), "another ready node has the address {host}");
         Ok(())
     }
 
@@ -180,7 +192,6 @@ mod tests {
         let hosts = ["w1", "192.168.10.4"];
         let reason = |request: Value| policy("w1", &hosts).check(&request).unwrap_err().to_string();
 
-        assert!(reason(request("w1", &["192.168.10.9"], "", |_| {})).contains("not among the Node's addresses"));
         let other_subject =
             request("w1", &hosts, "", |it| it.distinguished_name.push(DnType::CommonName, "system:node:w2"));
         assert!(reason(other_subject).contains("common name"));
@@ -199,6 +210,14 @@ mod tests {
         let hosts = ["w1", "192.168.10.5"];
         let mut policy = policy("w1", &hosts);
         policy.nodes[1]["status"]["conditions"][0]["status"] = json!("Unknown");
-        policy.check(&request("w1", &hosts, "", |_| {})).unwrap();
+        assert_eq!(policy.check(&request("w1", &hosts, "", |_| {})).unwrap(), Verdict::Approve);
+    }
+
+    #[test]
+    fn a_request_for_the_previous_address_is_denied_whoever_has_it_now() {
+        for previous in ["192.168.10.9", "192.168.10.1", "192.168.10.5"] {
+            let verdict = policy("n2", &["n2", "192.168.10.2"]).check(&request("n2", &["n2", previous], "", |_| {}));
+            assert_eq!(verdict.unwrap(), Verdict::Outdated(Host::parse(previous)));
+        }
     }
 }
