@@ -45,13 +45,12 @@ pub(super) fn check<'w>(run: &mut Run<'_>, webhooks: impl IntoIterator<Item = &'
             .entry(&backend.host_and_port)
             .or_insert_with(|| service_error(&run.facts.view, backend.service.as_ref()?));
 
-        match misconfiguration(run, webhook, authority, service_error.as_deref()).or_else(|| failed_calls(run, webhook))
-        {
-            Some(failure) => report(run, webhook, &failure),
-            None if checked_objects.insert((&backend.object, &backend.host_and_port, &backend.ca_bundle)) => {
-                certificates::check(run, backend, authority)
-            }
-            None => {}
+        let failure = misconfiguration(run, webhook, authority, service_error.as_deref());
+        if let Some(failure) = failure.or_else(|| failed_calls(run, webhook)) {
+            report(run, webhook, &failure);
+        }
+        if checked_objects.insert((&backend.object, &backend.host_and_port, &backend.ca_bundle)) {
+            certificates::check(run, backend, authority);
         }
     }
 }

@@ -13,6 +13,8 @@ use crate::support::logged::run;
 use crate::support::{Client, Cluster, assert_has, eventually, https};
 
 pub const NODES: &str = "/api/v1/nodes";
+/// No controller manager creates service accounts, or removes the taint of a new node.
+pub const WITHOUT_CONTROLLERS: &str = "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -55,7 +57,7 @@ fn webhook(client_config: Value, resource: &str) -> Value {
 
 #[test]
 fn problems_on_any_replica_fail_only_their_own_flag() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[WITHOUT_CONTROLLERS]);
     let admin = cluster.client(0);
     let check = |flag: &str| run(&mut cluster.kontiki(0, &["status", flag]));
     expect(&cluster, "n/a", &[]);
@@ -155,7 +157,11 @@ fn stored_objects_show_problems_before_any_request_fails() {
         "widgets.example.com",
         json!({"spec": spec}),
     );
-    let text = expect(&cluster, "no", &["webhook_blocks_pods", "webhook_blocks", "apiservice_unavailable"]);
+    let text = expect(
+        &cluster,
+        "no",
+        &["webhook_blocks_pods", "certificate_expiring", "webhook_blocks", "apiservice_unavailable"],
+    );
     assert_has(
         &text,
         &["expired at 2001-01-01", "the deletion of namespaces", "customresourcedefinition/widgets.example.com"],

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::applications::{NODES, elector, lead, ready};
+use super::applications::{NODES, WITHOUT_CONTROLLERS, elector, lead, ready};
 use crate::support::logged::run;
 use crate::support::{Cluster, assert_has, eventually};
 
@@ -25,7 +25,7 @@ fn expect(cluster: &Cluster, machine: &str, expected: &[&str]) {
 
 #[test]
 fn machine_may_stop_unless_that_makes_things_worse() {
-    let mut cluster = Cluster::start(3, &["--disable-admission-plugins=ServiceAccount"]);
+    let mut cluster = Cluster::start(3, &[WITHOUT_CONTROLLERS]);
     let admin = cluster.client(0);
     let text = eventually(|| run(&mut cluster.kontiki(0, &["ok-to-stop", "n1"])));
     assert_has(&text, &["It is safe to stop n1", "reserves nothing", "whether the pods fit"]);
