@@ -15,6 +15,8 @@ pub(super) const TOLERATION_SETTING: &str = "default-unreachable-toleration-seco
 pub(super) const FAST_TOLERATION: &str = "5";
 /// How long to wait for a replica that has just restarted to publish its settings.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A member reuses the result of its checks for this long, and so would miss an edit just before the switch.
+const CHECK_CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// The relevant part of `kontiki status -o json`.
 #[derive(Deserialize)]
@@ -49,6 +51,7 @@ fn parse(text: &str) -> Result<Status> {
 
 /// A mistake in `kontiki.yaml` would turn the restart into an outage.
 pub(super) fn members_would_restart(machine: &dyn Machine) -> Result<()> {
+    machine.sleep(CHECK_CACHE_TIME);
     let output = machine.run(&status_command("--output=json"))?;
     // Without a status, there is no working replica to protect.
     if !output.succeeded() && output.stdout.is_empty() {

@@ -256,10 +256,13 @@ fn check_fast_failover_switch(machine: &Machine) {
     let toleration = "kontiki status -o yaml | grep -A1 default-unreachable-toleration-seconds:";
 
     machine.run("echo 'mistyped: true' >>/etc/kontiki/kontiki.yaml");
+    machine.run_until("kontiki status", "mistyped");
     rejects("on", "would fail to restart");
     assert_eq!(machine.run("kontiki-fast-failover").trim(), "kubelet");
 
-    machine.run("sed -i /^mistyped/d /etc/kontiki/kontiki.yaml && kontiki-fast-failover on");
+    machine.run("sed -i /^mistyped/d /etc/kontiki/kontiki.yaml");
+    machine.run_until("kontiki status | grep mistyped || echo corrected", "corrected");
+    machine.run("kontiki-fast-failover on");
     machine.run_until(toleration, "5");
     machine.run("kontiki-fast-failover off");
     machine.run_until(toleration, "300");
