@@ -12,6 +12,7 @@ use kontiki_api::codec::yaml;
 use kontiki_api::time::Time;
 use serde_json::Value;
 
+use super::membership::is_member_file;
 use super::mounts;
 use crate::machine::{Access, Entry, Machine};
 use crate::record::Role;
@@ -177,7 +178,8 @@ impl Protected {
     /// Saved snapshots and old backup keys appear in no setting, so their usual names count too.
     fn contains(&self, path: &str) -> bool {
         let name = path.rsplit('/').next().unwrap_or(path);
-        self.0.contains(path) || name.contains("backup") || name.ends_with(".snapshot")
+        let suggests_backup = name.contains("backup") || name.ends_with(".snapshot");
+        self.0.contains(path) || (suggests_backup && !is_member_file(name))
     }
 
     /// Whether `path` is protected, or is a directory with something protected in it.

@@ -47,10 +47,14 @@ pub(super) struct MemberFile {
     pub members: BTreeMap<String, String>,
 }
 
+pub(super) fn is_member_file(name: &str) -> bool {
+    name.starts_with("member-") && name.ends_with(".json")
+}
+
 /// A corrupt file names no cluster, and so matches none.
 pub(super) fn member_files(machine: &dyn Machine, pki_dir: &str) -> Result<Vec<MemberFile>> {
     let mut files = Vec::new();
-    for name in machine.list(pki_dir)?.iter().filter(|name| name.starts_with("member-") && name.ends_with(".json")) {
+    for name in machine.list(pki_dir)?.iter().filter(|name| is_member_file(name)) {
         let content = machine.read(&format!("{pki_dir}/{name}"))?.unwrap_or_default();
         files.push(serde_json::from_slice(&content).unwrap_or_default());
     }
@@ -150,9 +154,12 @@ fn harm_of_leaving(record: &Record, id: u64, cluster: &ClusterInfo) -> Vec<Strin
         ));
     }
 
-    if cluster.settings.as_ref().is_some_and(|settings| settings.api_address == ApiAddress::Machine(record.address)) {
+    // A new API address takes effect only when the machines apply it.
+    let mut settings = cluster.settings.iter().chain([&record.settings]);
+    if settings.any(|settings| settings.api_address == ApiAddress::Machine(record.address)) {
         harm.push(format!(
-            "All nodes reach the API at this machine's address, {}. First change that with `kontiki settings set`.",
+            "All nodes reach the API at this machine's address, {}. First change that with `kontiki settings set`, \
+             and run `kontiki join` on every machine.",
             record.address
         ));
     }

@@ -185,7 +185,10 @@ impl World {
         self.ours.push(paths::ISSUED_TOKEN.into());
         if role.is_member() {
             self.host.borrow_mut().running_units.insert("kontiki".into());
-            self.ours.extend(["log/1.log", "state/1.sst", "pki/ca.key"].map(|name| format!("{data_dir}/{name}")));
+            self.ours.extend(
+                ["log/1.log", "state/1.sst", "pki/ca.key", "pki/member-backup1.json"]
+                    .map(|name| format!("{data_dir}/{name}")),
+            );
             let member = json!({"cluster": "c1", "members": {"n2": "192.168.10.2:7001"}});
             self.machine.put(&format!("{data_dir}/pki/member-n1.json"), &member.to_string());
         }
@@ -397,6 +400,12 @@ fn rejection_names_its_cause_and_changes_nothing() {
     check(3, "wasn't set up by", |world| world.machine.erase(paths::GENERATED_DIR));
     check(3, "data-dir is /srv", |world| world.machine.put(paths::OPERATOR_REPLICA_CONFIG, "data-dir: /srv"));
     check(3, "fix /etc/kontiki/kontiki.yaml", |world| world.machine.put(paths::OPERATOR_REPLICA_CONFIG, "a: ["));
+    check(3, "`kontiki join` on every machine", |world| {
+        let mut record = Record::example(Role::ReplicaWithNode);
+        world.cluster.info.borrow_mut().settings = Some(record.settings.clone());
+        record.settings.api_address = ApiAddress::Machine(record.address);
+        world.machine.write(&record.file()).unwrap();
+    });
     check(3, "reach the API at this machine", |world| {
         let mut record = Record::example(Role::Replica);
         record.settings.api_address = ApiAddress::Machine(record.address);
