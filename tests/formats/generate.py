@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 Json = dict[str, Any]
 
@@ -270,6 +271,23 @@ def keep_scheduled_snapshot(cluster: Cluster, revision: int) -> None:
     wait_for("no scheduled snapshot", is_kept)
 
 
+def write_settings(cluster: Cluster) -> Json:
+    """Stores the cluster settings of `kontiki init`, and returns them with a worker token."""
+    settings = {
+        "apiAddress": {"virtualIp": "192.0.2.100"},
+        "serviceRange": "10.0.0.0/24",
+        "podRange": "10.244.0.0/16",
+        "dnsDomain": "cluster.local",
+        "dns": True,
+        "podNetwork": True,
+        "kubeProxy": False,
+        "fastFailover": False,
+        "backup": {"location": "s3://backups/fixture", "s3Endpoint": "https://s3.example"},
+    }
+    cluster.ask("POST", "/kontiki/settings?" + urlencode({"generation": 0, "settings": json.dumps(settings)}))
+    return {"settings": settings, "workerToken": cluster.ask("POST", "/kontiki/tokens/worker")["token"]}
+
+
 def fill(cluster: Cluster) -> Json:
     """Writes the data directories and snapshots, and returns what they contain."""
     cluster.configure_encryption()
@@ -308,7 +326,9 @@ def fill(cluster: Cluster) -> Json:
     # From feature level 6 on, the log has this update as ranges.
     cluster.create(f"{CORE}/configmaps", "updated", data={"numbers": str(list(range(12_000)))})
     cluster.ask("PATCH", f"{CORE}/configmaps/updated", {"data": {"added": "1"}}, "n2")
-    if json.loads(cluster.kontiki("status", "-o", "json"))["featureLevel"] >= 7:
+    level = json.loads(cluster.kontiki("status", "-o", "json"))["featureLevel"]
+    setup = write_settings(cluster) if level >= 9 else None
+    if level >= 7:
         cluster.kontiki("revoke", "user", "revoked", "--yes", "--unseen")
         cluster.kontiki("rotate", "start", "peer-ca", "data-keys")
     history = write_history(cluster)
@@ -327,6 +347,7 @@ def fill(cluster: Cluster) -> Json:
         "members": cluster.peers,
         "witnesses": [WITNESS] if has_witness else [],
         "token": token["status"]["token"],
+        "setup": setup,
         "history": history,
         "early": early,
         "late": late,

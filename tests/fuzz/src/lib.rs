@@ -9,6 +9,7 @@ pub mod dictionary;
 pub mod mutate;
 mod recorded;
 mod server;
+mod setup;
 mod source;
 mod store;
 mod tokens;
@@ -119,6 +120,13 @@ const ENCRYPTION: &[&str] = &[
     "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources:\n- resources: ['*.*']\n  providers:\n  - kms: {apiVersion: v2, name: a, endpoint: 'unix:///a/b', timeout: 3s}\n  - secretbox: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}]}\n\x1ek8s:enc:secretbox:v1:a:0123456789abcdef0123456789abcdef",
 ];
 
+const HOST_FACTS: &[&str] = &[
+    "*filter\n:INPUT DROP [0:0]\n:a - [0:0]\n-A INPUT ! -i e+ -s 10.0.0.0/8 -p tcp -m multiport --dports 1,2:7001 -g a\n-A a -j ACCEPT\n",
+    r#"{"nftables":[{"table":{}},{"set":{"name":"s","elem":[{"range":[1,7001]}]}},{"chain":{"name":"a","type":"filter","hook":"input","policy":"drop"}},{"rule":{"chain":"a","expr":[{"match":{"op":"==","left":{"payload":{"protocol":"tcp","field":"dport"}},"right":"@s"}},{"vmap":{"key":{"ct":{"key":"state"}},"data":{"set":[["new",{"jump":{"target":"a"}}]]}}}]}}]}"#,
+    r#"[{"dst":"10.0.0.0/8","dev":"a","gateway":"10.0.0.1"},{"ifname":"a","flags":["LOWER_UP"],"addr_info":[{"local":"10.0.0.2","prefixlen":24}]}]"#,
+    "4096 10 1 0 0 1f tmpfs 6.1.0\nLISTEN 0 1 [::1]%lo:6443 *:* users:((\"a\",pid=1,fd=3))\n\nId=k3s.service\nActiveState=active\n",
+];
+
 pub const TARGETS: &[Target] = &[
     target("json", api::json, OBJECTS),
     target("untyped-json", api::untyped_json, OBJECTS),
@@ -156,6 +164,7 @@ pub const TARGETS: &[Target] = &[
         tokens::token,
         &["eyJhbGciOiJFUzI1NiJ9.eyJpc3MiOiJhIn0.AAAA", r#"{"iss":"https://a","aud":["b"],"exp":1e9,"a":{"b":null}}"#],
     ),
+    target("join", setup::join, setup::SEEDS),
     target("key-set", tokens::key_set, KEY_SETS),
     target("authentication-configuration", tokens::authentication_configuration, AUTHENTICATION),
     target("encryption-configuration", tokens::encryption_configuration, ENCRYPTION),
@@ -184,6 +193,8 @@ pub const TARGETS: &[Target] = &[
             "<ListBucketResult><Version><Key>a</Key><Generation>1</Generation><IsLatest>false</IsLatest><DeletedTime>2020-01-01T00:00:00Z</DeletedTime></Version></ListBucketResult>",
         ],
     ),
+    target("host-facts", kontiki_install::host::fuzz, HOST_FACTS),
+    target("mount-table", kontiki_install::reset::fuzz, &["36 35 98:0 / /a\\040b rw - ext4 /dev/sda rw\n"]),
     target("heartbeat", kontiki_virtual_ip::fuzz, &[]),
     target(
         "command",
@@ -192,6 +203,7 @@ pub const TARGETS: &[Target] = &[
     ),
     target("stored-row", store::stored_row, &["\x01\x01\0\0\x02{}\x03a/b\0\x01\x01\x01\0\0\0\0\x01x\0"]),
     target("snapshot", store::snapshot, &["\0\0\x01\x01\x03\x02"]),
+    target("node-files", kontiki_install::node::fuzz, &["nameserver 10.0.0.1\nsearch a\n", "[grpc]\naddress = 'a'\n"]),
     target(
         "change",
         kontiki_history::fuzz,

@@ -3,6 +3,7 @@
 
 mod backup;
 mod backup_accidents;
+mod cluster_settings;
 mod founding;
 mod gates;
 mod joining;

@@ -364,7 +364,8 @@ fn held_feature_level_stays_and_prevents_an_upgrade() {
     n1.post("/apis/apps/v1/namespaces/default/statefulsets", &set);
     n1.admin("upgrade --rollback");
     assert!(n1.stop().success());
-    assert_has(&n1.refused("--max-feature-level 4"), &["--max-feature-level", "is at feature level 8"]);
+    let current = format!("is at feature level {}", kontiki_raft::LEVEL);
+    assert_has(&n1.refused("--max-feature-level 4"), &["--max-feature-level", &current]);
 }
 
 #[test]

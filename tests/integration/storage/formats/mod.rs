@@ -92,6 +92,13 @@ fn open_members(archive: &Path) {
             let values = archived["changes"].as_array().unwrap().iter().map(|change| &change["before"]["data"]["a"]);
             assert_eq!(values.collect::<Vec<_>>(), [&Value::Null, &json!("1"), &json!("2")]);
         }
+        if fixture.contents["featureLevel"].as_u64() >= Some(9) {
+            let setup = &fixture.contents["setup"];
+            assert_eq!(client.get("/kontiki/settings").json()["settings"], setup["settings"]);
+            let worker = client.with_token(setup["workerToken"].as_str().unwrap());
+            assert_eq!(worker.get("/kontiki/join/info").json()["nodes"][0]["name"], "worker");
+            assert_eq!(worker.get("/kontiki/join").code, 403);
+        }
         assert_token_is_valid(&fixture, &client);
     }
     let [first, last] = [&members[0], &members[members.len() - 1]].map(|member| fixture.old_admin(member));
