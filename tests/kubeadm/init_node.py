@@ -1,4 +1,4 @@
-"""Tests docs/operations/nodes.md and add-ons.md on a single machine."""
+"""Tests docs/operations/nodes.md and add-ons.md on one replica, and briefly a worker."""
 
 import json
 import socket
@@ -56,6 +56,7 @@ def override_kubelet_field(site: Site) -> None:
 
 def rotate_ca(site: Site) -> None:
     n1 = site["n1"]
+    site.add("w1", 4).run(site.join_command("--worker"))
     old_ca = n1.run(f"openssl x509 -in {CA}")
     n1.run("kontiki rotate start ca")
     wait_for("the new CA", lambda: n1.run(f"openssl x509 -in {CA}") != old_ca)
@@ -73,6 +74,17 @@ def rotate_ca(site: Site) -> None:
     site.kubectl("rollout restart --namespace kube-system daemonset/coredns")
     site.kubectl("rollout status --namespace kube-system --timeout=5m daemonset/coredns")
     check_new_pods(site, "n1")
+
+
+def rejoin_worker_with_old_ca(site: Site) -> None:
+    w1 = site["w1"]
+    w1.run(site.join_command("--worker"))
+    w1.write("ca.crt", site["n1"].run(f"openssl x509 -in {CA}"))
+    verify = "openssl verify -CAfile ca.crt /var/lib/kubelet/pki/kubelet-{}-current.pem"
+    w1.run(verify.format("client"))
+    wait_for("the worker's serving certificate", lambda: w1.run(verify.format("server")))
+    site.destroy("w1")
+    site.kubectl("delete node w1")
 
 
 def replace_pod_network(site: Site) -> None:
@@ -110,6 +122,7 @@ STEPS = [
     change_name_server,
     override_kubelet_field,
     rotate_ca,
+    rejoin_worker_with_old_ca,
     replace_pod_network,
     turn_off_dns_and_kube_proxy,
 ]

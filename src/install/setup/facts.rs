@@ -7,15 +7,17 @@ use kontiki_api::release::Release;
 use kontiki_console::describe;
 
 use super::choices::Choices;
+use super::config::{MemberConfig, member_drop_in};
 use super::tasks::until_answered;
 use super::{Invitation, Request, backup};
+use crate::apply::needs_restart;
 use crate::cluster::{BackupKey, ClusterInfo, serves_https};
 use crate::host::{self, Problem};
 use crate::machine::{Connection, Entry, Machine, Program};
 use crate::record::{Origin, Record, Role};
 use crate::replace::Replacement;
 use crate::step::Effects;
-use crate::{node, paths, reset, restore};
+use crate::{node, paths, reset, restore, units};
 
 /// Long enough for a leader election, and short enough for a mistyped address.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,6 +58,8 @@ pub struct Facts {
     pub answering_former_members: Vec<String>,
     /// `None` unless this machine backs up to a directory.
     pub backup_directory: Option<DirectoryState>,
+    /// Whether the member has a configuration change to take up.
+    pub member_needs_restart: bool,
     /// The results of host checks that need more than the host facts.
     pub host_problems: Vec<Problem>,
 }
@@ -117,7 +121,7 @@ impl Facts {
             self.record.as_ref().is_some_and(|record| {
                 let is_same_token =
                     matches!(&record.origin, Origin::Joined { token_id, .. } if token_id == invitation.token.id());
-                is_same_token && (self.has_identity || record.is_established)
+                is_same_token && (self.has_identity || (record.is_established && record.role.is_member()))
             })
         };
 
@@ -149,6 +153,9 @@ impl Facts {
             self.backup_directory = Some(directory_state(machine, &backup.location)?);
         }
         if self.has_identity {
+            let config = MemberConfig::new(record, choices.kubernetes_version.as_deref(), self.host.memory_bytes);
+            let files = [config.file(&record.origin), member_drop_in(record)];
+            self.member_needs_restart = record.role.is_member() && needs_restart(machine, units::REPLICA, files)?;
             return Ok(());
         }
 

@@ -3,17 +3,15 @@
 use super::choices::Choices;
 use super::config::{self, MemberConfig};
 use super::facts::Facts;
-use super::tasks::{BootstrapKubelet, ClaimName, StoreSettings, write_bootstrap_kubeconfig};
+use super::tasks::{BootstrapKubelet, ClaimName, StoreSettings, bootstrap_steps};
 use super::verify::{CompareSettings, Condition, ProbeFromPod};
 use super::{Invitation, Request, backup};
 use crate::cluster::NameClaim;
 use crate::machine::{Access, File};
+use crate::ports::{CONTROLLER_MANAGER_PORT, SCHEDULER_PORT};
 use crate::record::{Origin, Record, Role};
 use crate::step::Step;
 use crate::{failover, node, paths, restore, units};
-
-const CONTROLLER_MANAGER_PORT: u16 = 10257;
-const SCHEDULER_PORT: u16 = 10259;
 
 pub fn steps(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Step> {
     let record = &choices.record;
@@ -73,7 +71,8 @@ impl<'a> Planner<'a> {
         self.phase(format!("Configuring {name} as a {role} at {address} on {interface}"));
 
         // The claim comes first, so that the loser of a race for the name stays untouched.
-        if let Some(Invitation { server, token, replaces }) = self.invitation().filter(|_| !self.facts.has_identity) {
+        let owns_name = self.facts.has_identity || self.record.is_established;
+        if let Some(Invitation { server, token, replaces }) = self.invitation().filter(|_| !owns_name) {
             let claim =
                 NameClaim { name: name.clone(), address: (*address).into(), is_replacement: replaces.is_some() };
             self.add([Step::task(ClaimName { server: server.into(), token: token.clone(), claim })]);
@@ -115,13 +114,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// An established worker gets a new token too, because that is how it recovers from an expired certificate.
+    /// An established worker gets a new token too, because that is how it recovers from an expired certificate or a missed rotation.
     fn write_token(&mut self) {
         let Some((Invitation { token, .. }, cluster)) = self.invitation().zip(self.facts.cluster.as_ref()) else {
             return;
         };
         if self.record.role == Role::Worker {
-            self.add([write_bootstrap_kubeconfig(self.record, cluster, token)]);
+            self.add(bootstrap_steps(self.record, cluster, token));
         } else if !self.record.is_established {
             let file = File::new(paths::MEMBER_TOKEN, format!("{token}\n"));
             self.add([Step::Write(file.access(Access::Replica).read_by(units::REPLICA))]);

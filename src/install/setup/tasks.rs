@@ -7,6 +7,7 @@ use anyhow::Result;
 use crate::apply::apply;
 use crate::cluster::{ClusterInfo, NameClaim, Token, TokenRole, bootstrap_kubeconfig, is_rejection};
 use crate::machine::{Access, File};
+use crate::node::RetireOldCredentials;
 use crate::record::{Origin, Record};
 use crate::step::{Effects, Step, Task};
 use crate::{paths, units};
@@ -78,11 +79,14 @@ impl Task for BootstrapKubelet {
 
         let issued =
             until_answered(effects, || effects.cluster.create_token(TokenRole::Worker, BOOTSTRAP_TOKEN_LIFETIME))?;
-        apply(&[write_bootstrap_kubeconfig(&self.0, &cluster, &issued.token)], effects)
+        apply(&bootstrap_steps(&self.0, &cluster, &issued.token), effects)
     }
 }
 
-pub fn write_bootstrap_kubeconfig(record: &Record, cluster: &ClusterInfo, token: &Token) -> Step {
+pub fn bootstrap_steps(record: &Record, cluster: &ClusterInfo, token: &Token) -> [Step; 2] {
     let kubeconfig = bootstrap_kubeconfig(&record.settings.api_address, &cluster.certificate_authority, token);
-    Step::Write(File::new(paths::BOOTSTRAP_KUBECONFIG, kubeconfig).access(Access::Root).read_by(units::KUBELET))
+    [
+        Step::Write(File::new(paths::BOOTSTRAP_KUBECONFIG, kubeconfig).access(Access::Root).read_by(units::KUBELET)),
+        Step::task(RetireOldCredentials { certificate_authority: cluster.certificate_authority.clone() }),
+    ]
 }
