@@ -8,7 +8,7 @@ use kontiki_api::object::Fields;
 use kontiki_console::describe;
 
 use super::facts::exists;
-use super::probe::{Report, probe};
+use super::probe::{AddOns, Report, probe};
 use super::problem::rank;
 use super::{
     API_FIX, AddressHints, Check, Facts, Intent, Peer, Problem, Ranges, check, check_member_ports, choose_address,
@@ -53,7 +53,7 @@ pub struct Inspection {
 
 /// The last step of `init` and `join`: fails unless the probe passes. It undoes nothing.
 pub fn verify(effects: &Effects<'_>, record: &Record) -> Result<()> {
-    let mut report = probe(effects, &Intent::of(record), &record.ignored_checks);
+    let mut report = probe(effects, &Intent::of(record), &record.ignored_checks, AddOns::MayBeMissing);
     if report.problems.iter().any(|problem| problem.is_error() && !record.ignored_checks.contains(&problem.check)) {
         // The probe sees the symptom. The host checks may know the cause.
         let (_, causes) = check_managed(effects, &gather(effects.machine), record);
@@ -93,7 +93,7 @@ pub fn inspect(effects: &Effects<'_>, options: &InspectOptions) -> Result<Inspec
         Installation::Manual => Report::skipping("`kontiki init` or `join` didn't set up this machine"),
         Installation::Managed if options.host_only => Report::skipping("only the host checks were requested"),
         Installation::Managed if intent.node && !host_works => Report::skipping("the host has errors to fix first"),
-        Installation::Managed => probe(effects, &intent, &ignored),
+        Installation::Managed => probe(effects, &intent, &ignored, AddOns::Required),
     };
     report.passed.splice(0..0, host_works.then(|| "the host checks pass".to_owned()));
     report.problems = rank([problems, report.problems].concat(), &ignored);

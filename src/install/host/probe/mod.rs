@@ -26,6 +26,14 @@ const DNS_FIX: &str = "on a replica, inspect CoreDNS with: kubectl -n kube-syste
 const POD_TO_POD_FIX: &str = "run `kontiki check` on the other node. If neither firewall is the cause, make sure that the network \
     carries packets with pod addresses: clouds and hypervisors often filter them";
 
+/// Whether the add-ons that replace disabled parts have to work yet.
+#[derive(Clone, Copy, PartialEq)]
+pub enum AddOns {
+    /// The operator can install them only after `init`.
+    MayBeMissing,
+    Required,
+}
+
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub passed: Vec<String>,
@@ -37,6 +45,11 @@ pub struct Report {
 impl Report {
     pub fn skipping(reason: &str) -> Report {
         Report { skipped: vec![format!("pod connectivity, because {reason}")], ..Report::default() }
+    }
+
+    fn without_pod(reason: &str, fix: &str) -> Report {
+        let problem = Problem::error(Check::PodStart, format!("can't start a test pod, because {reason}"), fix);
+        Report { problems: vec![problem], ..Report::default() }
     }
 
     pub fn lines(&self) -> impl Iterator<Item = String> {
@@ -51,19 +64,28 @@ impl Report {
 }
 
 /// Repeats the tests until all but the `ignored` ones pass together, or the time is up. Reports the last attempt.
-pub fn probe(effects: &Effects<'_>, intent: &Intent, ignored: &[Check]) -> Report {
+pub fn probe(effects: &Effects<'_>, intent: &Intent, ignored: &[Check], add_ons: AddOns) -> Report {
     if !intent.node {
         return Report::skipping("this machine is not a node");
     }
     let is_add_on = |file: &String| !HOST_ONLY_NETWORKS.iter().any(|network| file.contains(network));
     if !intent.pod_network && cni_configs(effects.machine).is_ok_and(|files| !files.iter().any(is_add_on)) {
-        return Report::skipping("no CNI add-on is installed yet");
+        return match add_ons {
+            AddOns::MayBeMissing => Report::skipping("no CNI add-on is installed yet"),
+            AddOns::Required => Report::without_pod(
+                "the built-in pod network is disabled, and nothing replaces it",
+                "install a CNI add-on",
+            ),
+        };
     }
 
     let mut report = Report::default();
     match effects.wait(|| pod::is_node_full(effects.cluster, &intent.name)) {
         Ok(false) => {}
-        Ok(true) => return Report::skipping("the node is at its pod limit, so a test pod would evict another pod"),
+        Ok(true) => {
+            let fix = "move a pod to another node, or skip the tests with --ignore-check pod-start";
+            return Report::without_pod("the node is at its pod limit", fix);
+        }
         Err(error) => {
             report.fail(Check::Api, "can't tell whether the node has room for a test pod", &error, super::API_FIX);
             return report;
@@ -80,7 +102,7 @@ pub fn probe(effects: &Effects<'_>, intent: &Intent, ignored: &[Check]) -> Repor
 
     // After a timeout, the report has the details.
     _ = effects.wait(|| {
-        report = attempt(effects, intent, &pod);
+        report = attempt(effects, intent, &pod, add_ons);
         match report.problems.iter().find(|problem| problem.is_error() && !ignored.contains(&problem.check)) {
             Some(problem) => bail!("{}", problem.message),
             None => Ok(()),
@@ -94,12 +116,12 @@ pub fn probe(effects: &Effects<'_>, intent: &Intent, ignored: &[Check]) -> Repor
     report
 }
 
-fn attempt(effects: &Effects<'_>, intent: &Intent, pod: &ProbePod<'_>) -> Report {
+fn attempt(effects: &Effects<'_>, intent: &Intent, pod: &ProbePod<'_>, add_ons: AddOns) -> Report {
     let mut report = Report::default();
     match pod.container() {
         Ok(container) => {
             report.passed.push("a new pod starts".into());
-            test_services(&container, intent, &mut report);
+            test_services(&container, intent, add_ons, &mut report);
             test_other_nodes(effects, &container, intent, &mut report);
         }
         Err(error) => {
@@ -112,7 +134,7 @@ fn attempt(effects: &Effects<'_>, intent: &Intent, pod: &ProbePod<'_>) -> Report
     report
 }
 
-fn test_services(container: &Container<'_>, intent: &Intent, report: &mut Report) {
+fn test_services(container: &Container<'_>, intent: &Intent, add_ons: AddOns, report: &mut Report) {
     let Some(service) = intent.ranges.and_then(|ranges| ranges.services.hosts().next()) else {
         report.skipped.push("Services and DNS, because the Service range is unknown".into());
         return;
@@ -120,12 +142,16 @@ fn test_services(container: &Container<'_>, intent: &Intent, report: &mut Report
 
     match container.connect(SocketAddrV4::new(service, 443)) {
         Ok(()) => report.passed.push("the pod reaches the kubernetes Service".into()),
-        Err(_) if !intent.kube_proxy => {
+        Err(_) if !intent.kube_proxy && add_ons == AddOns::MayBeMissing => {
             report.skipped.push("Services and DNS, because kube-proxy is disabled and no replacement works yet".into());
             return;
         }
         Err(error) => {
-            let fix = format!("read `journalctl -u {KUBE_PROXY}`, and run `kontiki check` on the replicas");
+            let fix = if intent.kube_proxy {
+                format!("read `journalctl -u {KUBE_PROXY}`, and run `kontiki check` on the replicas")
+            } else {
+                "kube-proxy is disabled, so install or repair the add-on that replaces it".into()
+            };
             report.fail(
                 Check::Services,
                 &format!("a pod can't reach the kubernetes Service at {service}:443"),

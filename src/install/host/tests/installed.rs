@@ -92,7 +92,12 @@ fn node(broken: &'static str) -> FakeMachine {
 }
 
 fn run_probe(machine: &FakeMachine, nodes: u8, intent: &Intent) -> Report {
-    let report = probe::probe(&Effects { machine, cluster: &Nodes(nodes), timeout: TIMEOUT }, intent, &[]);
+    let report = probe::probe(
+        &Effects { machine, cluster: &Nodes(nodes), timeout: TIMEOUT },
+        intent,
+        &[],
+        probe::AddOns::MayBeMissing,
+    );
     assert!(machine.list(STATIC_POD_DIR).unwrap().is_empty());
     report
 }
@@ -133,12 +138,25 @@ fn the_probe_skips_what_does_not_apply() {
         ("ctr", 2, Intent { pod_network: false, ..worker() }),
         ("10.96.", 2, Intent { kube_proxy: false, ..worker() }),
         ("--resolve", 2, Intent { dns: false, ..worker() }),
-        ("ctr", 2, Intent { name: "full".into(), ..worker() }),
         ("10.244.", 1, worker()),
     ];
     for (broken, nodes, intent) in cases {
         let report = run_probe(&node(broken), nodes, &intent);
         assert!(report.problems.is_empty() && report.skipped.len() == 1, "{report:?}");
+    }
+}
+
+#[test]
+fn a_later_check_fails_without_add_ons_or_room_for_its_pod() {
+    let worker = || joining(Role::Worker);
+    let cases = [
+        (Intent { kube_proxy: false, ..worker() }, "error services, error dns"),
+        (Intent { pod_network: false, ..worker() }, "error pod-start"),
+        (Intent { name: "full".into(), ..worker() }, "error pod-start"),
+    ];
+    for (intent, expected) in cases {
+        let effects = Effects { machine: &node("10.96."), cluster: &Nodes(2), timeout: TIMEOUT };
+        assert_eq!(summary(&probe::probe(&effects, &intent, &[], probe::AddOns::Required).problems), expected);
     }
 }
 
