@@ -4,6 +4,16 @@
 //! effects go through [`machine::Machine`] and [`cluster::ClusterApi`], so simulations can interrupt a command at any point.
 //! systemd supervises the result.
 //!
+//! | modules | job |
+//! |---|---|
+//! | [`setup`], with [`replace`] and [`restore`] | `init` and `join` |
+//! | [`reset`], [`use_kubernetes`], [`failover`] | the commands that change an installed machine |
+//! | [`host`] | host checks, the connectivity probe, and `kontiki check` |
+//! | [`node`], [`follow_keys`] | what the package's units run |
+//! | [`step`], [`apply`] | plans |
+//! | [`machine`], [`cluster`] | effects, and `kontiki settings` |
+//! | [`record`], [`paths`], [`ports`], [`units`] | what an installation consists of |
+//!
 //! This crate is internal.
 
 // The print macros of this crate replace those of the standard library.
@@ -18,6 +28,7 @@ pub mod host;
 pub mod machine;
 pub mod node;
 pub mod paths;
+pub mod ports;
 pub mod record;
 pub mod replace;
 pub mod reset;

@@ -39,6 +39,7 @@ pub const PKI_DIR: &str = "/var/lib/kontiki/pki";
 pub const ADMIN_KUBECONFIG: &str = "/var/lib/kontiki/admin.kubeconfig";
 /// A symbolic link to [`ADMIN_KUBECONFIG`], unless root has another kubeconfig.
 pub const ROOT_KUBECONFIG: &str = "/root/.kube/config";
+pub const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
 pub const BOOTSTRAP_KUBECONFIG: &str = "/etc/kubernetes/bootstrap.conf";
 pub const KUBELET_KUBECONFIG: &str = "/etc/kubernetes/kubelet.conf";
 pub const KUBELET_CERTIFICATE: &str = "/var/lib/kubelet/pki/kubelet-client-current.pem";

@@ -7,15 +7,13 @@ use std::fmt;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
-pub use kontiki_base::setup::API_PORT;
 use kontiki_base::setup::ClusterSettings;
 use serde::{Deserialize, Serialize};
 
 use crate::host::Check;
 use crate::machine::{File, Machine};
 use crate::paths;
-
-pub const PEER_PORT: u16 = 7001;
+use crate::ports::{API_PORT, PEER_PORT};
 
 /// It contains no secret.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -72,7 +70,9 @@ impl Record {
     }
 
     pub fn file(&self) -> File {
-        File::new(paths::RECORD, serde_json::to_string_pretty(self).expect("a record is plain data") + "\n")
+        let mut saved = self.clone();
+        saved.ignored_checks.retain(|check| check.is_about_the_host());
+        File::new(paths::RECORD, serde_json::to_string_pretty(&saved).expect("a record is plain data") + "\n")
     }
 
     pub fn peer_address(&self) -> String {

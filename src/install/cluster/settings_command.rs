@@ -70,7 +70,7 @@ struct Changes {
     #[arg(long, value_name = "name", conflicts_with_all = ["virtual_ip", "load_balancer"])]
     api_replica: Option<String>,
     /// Back up to this shared directory or s3://bucket/prefix
-    #[arg(long, value_name = "location")]
+    #[arg(long, value_name = "location", value_hint = clap::ValueHint::DirPath)]
     backup: Option<String>,
     /// URL of the S3-compatible server for --backup. Default: AWS
     #[arg(long, value_name = "url", requires = "backup")]

@@ -118,7 +118,7 @@ pub(super) fn missing_address(network: &Network, ip: Ipv4Addr) -> Problem {
         format!("{ip} is not an address of this machine, which has {present}"),
         format!(
             "assign {ip} to the machine. To use another address, pass --address \
-             (after `kontiki reset`, if the machine is a member)"
+            "
         ),
     )
 }

@@ -9,8 +9,6 @@ use kontiki_base::setup::{ApiAddress, ClusterInfo};
 use crate::record::Record;
 use crate::units;
 
-pub(super) const KUBELET_PORT: u16 = 10250;
-
 #[derive(Debug, Clone, Default)]
 pub struct Intent {
     pub name: String,

@@ -16,6 +16,7 @@ pub enum Check {
     Installation,
     FormerCluster,
     Backup,
+    Quorum,
     Name,
     Address,
     VirtualIp,
@@ -74,6 +75,14 @@ impl Problem {
 
     pub fn is_error(&self) -> bool {
         self.severity == Severity::Error
+    }
+}
+
+impl Check {
+    /// Whether the check is about the machine itself, and not about the cluster's current state. Only such a check stays ignored.
+    pub fn is_about_the_host(self) -> bool {
+        use Check::{Api, Dns, FormerCluster, Name, PodStart, PodToPod, Quorum, Services};
+        !matches!(self, FormerCluster | Quorum | Name | Api | PodStart | Services | Dns | PodToPod)
     }
 }
 

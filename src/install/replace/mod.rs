@@ -17,10 +17,10 @@ use anyhow::{Result, ensure};
 use crate::cluster::{ClusterInfo, Token, is_rejection};
 use crate::machine::{Connection, Machine};
 use crate::paths;
+use crate::ports::KUBELET_PORT;
 use crate::record::{Record, Role};
 use crate::step::{Effects, Step, Task};
 
-const KUBELET_PORT: u16 = 10250;
 /// Longer than a kubelet's default lease renewal interval of 10 s.
 const OBSERVATION_TIME: Duration = Duration::from_secs(15);
 

@@ -101,12 +101,15 @@ pub fn problems(request: &Request<'_>, facts: &Facts, record: &Record) -> Vec<Pr
         let fix = format!("if it is a mount point, mount the share. Then run: chown kontiki {location}");
         reject(&format!("the user kontiki can't write to {location}"), &fix);
     } else if facts.backup_directory == Some(DirectoryState::Missing) {
-        // The first machine creates the directory, so a joining machine that lacks it has not mounted the share.
+        // Only the first `init` creates the directory. Later, its absence suggests that the share is not mounted.
         let message =
             format!("{location} doesn't exist. Unless it is on a share, the backup is lost with this machine");
         let fix =
             format!("mount the share. To back up to this machine's own disk, run: install -d -o kontiki {location}");
-        problems.push(Problem::error(Check::Backup, message, fix).warning_if(!facts.uses_token));
+        problems.push(
+            Problem::error(Check::Backup, message, fix)
+                .warning_if(request.init_flags().is_some() && !record.is_established),
+        );
     }
 
     if !is_directory(backup) {

@@ -55,9 +55,12 @@ pub fn choose(request: &Request<'_>, facts: &Facts) -> Result<Choices> {
         ignored_checks,
     };
 
-    // Any other namesake is a conflict, even for an established machine: it may have been replaced meanwhile.
+    // Any other namesake is a conflict, even for an established worker: it may have been replaced. Raft stops a replaced member.
     let is_replacing = request.invitation().is_some_and(|invitation| invitation.replaces.is_some());
-    let is_this_machine = |peer: &Peer| earlier.is_some_and(|earlier| peer.address == Some(earlier.address));
+    let is_this_machine = |peer: &Peer| {
+        (record.is_established && role.is_member())
+            || earlier.is_some_and(|earlier| peer.address == Some(earlier.address))
+    };
     peers.retain(|peer| peer.name != record.name || !(is_replacing || is_this_machine(peer)));
 
     let mut intent = Intent { resumed: earlier.is_some(), peers, ..Intent::of(&record) };
@@ -116,7 +119,7 @@ fn name(request: &Request<'_>, facts: &Facts) -> String {
 }
 
 fn address_hints(request: &Request<'_>, facts: &Facts, flags: &SettingsFlags, peers: &[Peer]) -> AddressHints {
-    // A member's address is part of the cluster's membership. A worker follows its interface.
+    // A member moves only on request. A worker follows its interface.
     let earlier = facts.record.as_ref().map(|record| {
         let network = &facts.host.network;
         let has_moved = record.role == Role::Worker && network.address(record.address).is_none();

@@ -9,7 +9,8 @@ use super::backup;
 use crate::cluster::ApiAddress;
 use crate::host::{Check, Problem};
 use crate::machine::File;
-use crate::record::{API_PORT, Origin, Record, Role};
+use crate::ports::API_PORT;
+use crate::record::{Origin, Record, Role};
 use crate::{node, paths, units};
 
 /// Generated flags that the operator is welcome to override.

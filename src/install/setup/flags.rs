@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use ipnet::Ipv4Net;
+use kontiki_api::release::Release;
 use kontiki_arguments::{InputFile, duration};
 use kontiki_console::output::OutputFlag;
 
@@ -29,7 +30,7 @@ pub struct InitFlags {
     #[command(flatten)]
     pub(super) settings: SettingsFlags,
     /// Kubernetes minor version, such as 1.36. Default: the newest installed kontiki-kubernetes package
-    #[arg(long, value_name = "version", help_heading = CLUSTER)]
+    #[arg(long, value_name = "version", value_parser = minor_version, help_heading = CLUSTER)]
     pub(super) kubernetes_version: Option<String>,
     #[command(flatten)]
     pub(super) restore: RestoreFlags,
@@ -136,6 +137,11 @@ impl SettingsFlags {
         }
         settings
     }
+}
+
+fn minor_version(text: &str) -> Result<String, String> {
+    let known = Release::ALL.iter().map(Release::to_string).find(|version| version == text.trim_start_matches('v'));
+    known.ok_or_else(|| format!("expected a minor version from {} to {}", Release::OLDEST, Release::NEWEST))
 }
 
 fn server_url(text: &str) -> Result<String, String> {

@@ -22,12 +22,13 @@ const START_OVER: &str = "repeat the earlier command, or start over with: kontik
 
 type Guard = fn(&Request<'_>, &Facts, &Choices) -> Vec<Problem>;
 
-const GUARDS: [Guard; 9] = [
+const GUARDS: [Guard; 10] = [
     foreign_data,
     lost_data,
     changed_machine,
     other_cluster,
     second_cluster,
+    quorum,
     api_address,
     settings,
     kubernetes_version,
@@ -106,7 +107,9 @@ fn changed_machine(request: &Request<'_>, facts: &Facts, choices: &Choices) -> V
     if earlier.name != record.name {
         reject(format!("as {}, not as {}", earlier.name, record.name));
     }
-    if earlier.role.is_member() && choices.intent.address.is_some_and(|address| address != earlier.address) {
+    // An established member announces its new address to the others.
+    let is_bound = earlier.role.is_member() && !earlier.is_established;
+    if is_bound && choices.intent.address.is_some_and(|address| address != earlier.address) {
         reject(format!("at {}, not at {}", earlier.address, record.address));
     }
     problems
@@ -172,6 +175,26 @@ fn second_cluster(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Ve
         ));
     }
     problems
+}
+
+/// A changed configuration can wait until the cluster can spare this member.
+fn quorum(_: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Problem> {
+    let name = &choices.record.name;
+    let members = facts.cluster.iter().flat_map(|cluster| &cluster.members);
+    let voters = Vec::from_iter(members.filter(|member| member.is_voter));
+    let running = Vec::from_iter(voters.iter().filter(|voter| voter.is_reachable).map(|voter| &voter.name));
+    let is_needed = running.contains(&name) && 2 * (running.len() - 1) <= voters.len();
+    if !facts.member_needs_restart || !is_needed || voters.len() == 1 {
+        return Vec::new();
+    }
+
+    let message =
+        format!("{name} must restart to apply its new configuration, and the cluster has no quorum without it");
+    if running.len() == voters.len() {
+        return vec![Problem::warning(Check::Quorum, message, "to avoid such outages, add a third member")];
+    }
+    let fix = "first start or replace the members that are down. To accept the outage, add --ignore-check quorum";
+    vec![Problem::error(Check::Quorum, message, fix)]
 }
 
 fn api_address(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Problem> {

@@ -118,7 +118,7 @@ fn api_address_answers(effects: &Effects<'_>, record: &Record) -> Result<()> {
         address if serves_https(effects.cluster, &address.url()) => Ok(()),
         ApiAddress::VirtualIp(_) => bail!("no replica serves the virtual IP: `kontiki status` shows why"),
         ApiAddress::LoadBalancer { .. } => bail!("the load balancer must forward TCP to {}:{API_PORT}", record.address),
-        ApiAddress::Machine(_) => bail!("start that replica, or move the API with `kontiki settings set --virtual-ip`"),
+        ApiAddress::Machine(_) => bail!("start that replica, or move the API with `kontiki settings set`"),
     }
 }
 

@@ -4,9 +4,8 @@ use std::net::Ipv4Addr;
 
 use crate::host::choose::{SHARED_NAT_ADDRESS, missing_address};
 use crate::host::facts::network::Listener;
-use crate::host::intent::KUBELET_PORT;
 use crate::host::{Check, Facts, Intent, LocalAddress, Problem};
-use crate::record::{API_PORT, PEER_PORT};
+use crate::ports::{API_PORT, CONTROLLER_MANAGER_PORT, KUBELET_PORT, PEER_PORT, SCHEDULER_PORT};
 
 pub fn address(facts: &Facts, intent: &Intent) -> Vec<Problem> {
     let Some(ip) = intent.address else { return Vec::new() };
@@ -121,8 +120,8 @@ fn needed_ports(intent: &Intent) -> impl Iterator<Item = Port> {
     let ports = [
         intent.member.then_some(port(PEER_PORT, intent.address, "kontiki")),
         intent.controllers.then_some(port(API_PORT, None, "kontiki")),
-        intent.controllers.then_some(port(10257, loopback, "kube-controller-manager")),
-        intent.controllers.then_some(port(10259, loopback, "kube-scheduler")),
+        intent.controllers.then_some(port(CONTROLLER_MANAGER_PORT, loopback, "kube-controller-manager")),
+        intent.controllers.then_some(port(SCHEDULER_PORT, loopback, "kube-scheduler")),
         intent.node.then_some(port(10248, loopback, "kubelet")),
         intent.node.then_some(port(KUBELET_PORT, None, "kubelet")),
         intent.runs_kube_proxy().then_some(port(10249, loopback, "kube-proxy")),

@@ -1,9 +1,10 @@
 //! Checks what the kubelet, containerd and kube-proxy need from the operating system.
 
-use crate::host::facts::{CNI_CONFIG_DIR, units};
+use crate::host::facts::units;
 use crate::host::problem::shell_word;
 use crate::host::{Check, Facts, Intent, Problem};
 use crate::node::{CNI_CONFIG, STATIC_POD_DIR};
+use crate::paths::CNI_CONFIG_DIR;
 
 const CGROUP_CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 const KUBEADM_MANIFESTS: [&str; 4] =

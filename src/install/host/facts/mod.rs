@@ -16,9 +16,9 @@ use self::units::UnitState;
 use super::firewall::{self, Table};
 use super::{Check, Problem};
 use crate::machine::{Machine, Program};
+use crate::paths::CNI_CONFIG_DIR;
 use crate::{node, paths};
 
-pub const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRAM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 const PROGRAMS: [&str; 6] = ["ip", "ss", "nft", "nsenter", "containerd", "ctr"];

@@ -5,9 +5,8 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 
 use super::rules::Packet;
-use crate::host::intent::KUBELET_PORT;
 use crate::host::{Facts, Intent, LocalAddress, PeerKind};
-use crate::record::{API_PORT, PEER_PORT};
+use crate::ports::{API_PORT, KUBELET_PORT, PEER_PORT};
 
 /// A typical name of the host's end of a pod's link.
 const POD_INTERFACE: &str = "veth5f3a9c1e";

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use crate::host::{Check, Intent, PeerKind, Problem};
 use crate::machine::{Connection, Machine};
-use crate::record::{API_PORT, PEER_PORT};
+use crate::ports::{API_PORT, PEER_PORT};
 
 /// A member that answers on no port may just be down, so that is only a warning.
 pub fn check_member_ports(machine: &dyn Machine, intent: &Intent) -> Vec<Problem> {

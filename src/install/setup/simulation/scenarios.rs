@@ -5,10 +5,12 @@ use std::rc::Rc;
 use super::world::{Host, World};
 use super::{INIT, join_line};
 use crate::apply::preview;
-use crate::cluster::TokenRole;
+use crate::cluster::{ApiAddress, TokenRole};
+use crate::host::Check;
 use crate::machine::Connection;
 use crate::machine::fake::success;
 use crate::paths;
+use crate::record::Record;
 
 fn blank() -> Rc<Host> {
     World::new(0, None).blank_host("n1", 1)
@@ -119,6 +121,41 @@ fn replica_without_the_backup_share_is_rejected() {
     first.execute(&format!("{INIT} --backup /mnt/share/site")).unwrap();
     let line = join_line(&first.world.token(TokenRole::Replica));
     assert_rejected(&first.world.blank_host("n2", 2), &line, &["error [backup]", "mount the share"]);
+
+    first.machine.erase("/mnt/share/site");
+    assert_rejected(&first, "join", &["error [backup]", "mount the share"]);
+}
+
+#[test]
+fn restart_that_would_break_the_quorum_is_rejected() {
+    let first = founder();
+    let world = &first.world;
+    for (name, number) in [("n2", 2), ("n3", 3)] {
+        world.blank_host(name, number).execute(&join_line(&world.token(TokenRole::Replica))).unwrap();
+    }
+    world.cluster.borrow_mut().as_mut().unwrap().members[2].is_reachable = false;
+    first.execute("join --ignore-check quorum,dns,disk").unwrap();
+    first.execute("join").unwrap();
+    assert_eq!(Record::load(&first.machine).unwrap().unwrap().ignored_checks, [Check::Disk]);
+
+    world.change_settings(|settings| settings.api_address = ApiAddress::load_balancer("balancer").unwrap());
+    assert_rejected(&first, "join", &["error [quorum]"]);
+    first.execute("join --ignore-check quorum").unwrap();
+}
+
+#[test]
+fn member_moves_only_on_request() {
+    let first = founder();
+    let moved = first.world.blank_host("n1", 11);
+    moved.machine.inodes.swap(&first.machine.inodes);
+    moved.units.swap(&first.units);
+    assert_rejected(&moved, "join", &["error [address]"]);
+
+    let mut run = moved.begin("join --address 192.168.10.11").unwrap();
+    while moved.units.borrow()["kontiki"].flags["peer-address"] != "192.168.10.11:7001" {
+        assert!(run.advance().unwrap());
+    }
+    assert_eq!(moved.member_flags()["advertise-address"], "192.168.10.11");
 }
 
 #[test]
@@ -143,6 +180,7 @@ fn dry_run_names_every_file() {
     for path in host.machine.paths().iter().filter(|path| !before.contains(path) && !is_from_a_service(path)) {
         assert!(shown.contains(path), "{path} is not in: {shown}");
     }
+    assert!(shown.contains("    +never-bootstrap: \"true\"\n  restart kontiki\n"), "{shown}");
     assert!(shown.contains("+service-cluster-ip-range: \"10.96.0.0/16\""), "{shown}");
 }
 

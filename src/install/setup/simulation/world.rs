@@ -237,7 +237,7 @@ impl Host {
             self.world.tokens.borrow_mut().retain(|other| !(member.is_witness && Some(other) == token.as_ref()));
             members.push(member);
             self.machine.put(paths::UNFINISHED_JOIN, "");
-        } else if flags.contains_key("never-bootstrap") {
+        } else if flags.contains_key("never-bootstrap") || member.is_witness {
             return false;
         } else {
             self.world.require(cluster.is_none(), "a second cluster was created");

@@ -1,13 +1,14 @@
 //! Carries out a plan, or shows what it would change.
 
-use std::collections::BTreeSet;
+mod preview;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kontiki_api::object::Fields;
-use similar::TextDiff;
 
-use crate::machine::{Access, Entry, File, Machine, Program};
+pub use self::preview::preview;
+use crate::machine::{Entry, File, Machine, Program};
 use crate::step::{Effects, Step};
 use crate::{paths, units};
 
@@ -24,63 +25,14 @@ pub fn apply(steps: &[Step], effects: &Effects<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Describes the changes that [`apply`] would make, line by line. Public files come with a diff.
-pub fn preview(steps: &[Step], machine: &dyn Machine) -> Result<Vec<String>> {
-    let mut lines = Vec::new();
-    let mut marked = BTreeSet::new();
-    for step in steps {
-        if is_done(step, machine)? {
-            continue;
-        }
-        match step {
-            Step::Phase(title) => lines.push(format!("{title}:")),
-            Step::Write(file) => {
-                marked.extend(file.readers.iter().copied());
-                lines.extend(preview_write(file, machine)?);
-            }
-            Step::Link { path, target } => lines.push(format!("  link {path} to {target}")),
-            Step::Directory { path, .. } => lines.push(format!("  create the directory {path}")),
-            Step::Remove(path) if machine.exists(path)? || steps.iter().any(|other| writes(other, path)) => {
-                lines.push(format!("  remove {path}"));
-            }
-            Step::Remove(_) => {}
-            Step::Run(program) => lines.push(format!("  run {program}")),
-            Step::MarkForRestart(unit) => marked.extend([*unit]),
-            Step::Start(unit) => {
-                let is_marked = marked.remove(unit) || machine.exists(&restart_marker(unit))?;
-                if units::state(machine, unit)? != "active" {
-                    lines.push(format!("  enable and start {unit}"));
-                } else if is_marked {
-                    lines.push(format!("  restart {unit}"));
-                } else if !machine.run(&Program::new("systemctl", ["is-enabled", unit]))?.succeeded() {
-                    lines.push(format!("  enable {unit}"));
-                }
-            }
-            Step::Stop(unit) => lines.push(format!("  disable and stop {unit}")),
-            Step::Create { collection, object } => {
-                lines
-                    .push(format!("  create {collection}/{}, unless it exists", object.text_at(&["metadata", "name"])));
-            }
-            Step::Task(task) => lines.push(format!("  {}", task.describe())),
+/// Whether a plan that writes these files of a unit would restart the unit.
+pub fn needs_restart(machine: &dyn Machine, unit: &str, files: impl IntoIterator<Item = File>) -> Result<bool> {
+    for file in files {
+        if !is_done(&Step::Write(file), machine)? {
+            return Ok(true);
         }
     }
-    Ok(lines)
-}
-
-fn writes(step: &Step, path: &str) -> bool {
-    matches!(step, Step::Write(file) if file.path == path)
-}
-
-fn preview_write(file: &File, machine: &dyn Machine) -> Result<Vec<String>> {
-    if file.access != Access::Public {
-        return Ok(vec![format!("  write {} (private, content not shown)", file.path)]);
-    }
-
-    let current = String::from_utf8_lossy(&machine.read(&file.path)?.unwrap_or_default()).into_owned();
-    let diff = TextDiff::from_lines(&current, &file.content);
-    let diff = diff.unified_diff().context_radius(0).missing_newline_hint(false).to_string();
-    let changes = diff.lines().filter(|line| !line.starts_with("@@")).map(|line| format!("    {line}"));
-    Ok([format!("  write {}", file.path)].into_iter().chain(changes).collect())
+    machine.exists(&restart_marker(unit))
 }
 
 /// Whether the file system already has what the step would create.
