@@ -84,11 +84,14 @@ async fn replica_has_the_documented_metrics_and_survives_requests_that_panic_or_
         let body = get(path).await.unwrap().into_body().collect().await.unwrap();
         String::from_utf8(body.to_bytes().to_vec()).unwrap()
     };
-    // Provoke a status finding, because the metric for findings has no series without one.
+    // Provoke a status finding and an application problem, because their metrics have no series otherwise.
     std::fs::write(dir.path().join("last-failure.json"), "").unwrap();
+    let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
+    let unready_node = Bytes::from(r#"{"apiVersion":"v1","kind":"Node","metadata":{"name":"unready"}}"#);
+    send(&admin, Method::POST, "/api/v1/nodes", unready_node).await.unwrap();
     let complete = async {
         while !reference::is_complete(&text("/metrics").await) {
-            text("/kontiki/status?check=true").await;
+            text("/kontiki/status?check=true&applications=true").await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
