@@ -122,11 +122,10 @@ fn only_listed_modules_name_kinds() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let table = read_to_string(root.join("src/api/values/resources/resources.txt")).expect("readable");
     let resources = table.lines().filter(|line| !line.starts_with(' '));
-    let kinds: BTreeSet<String> = resources
+    let kinds: BTreeSet<&str> = resources
         .filter_map(|line| line.split(' ').nth(2).filter(|kind| kind.starts_with(char::is_uppercase)))
-        .map(|kind| format!("\"{kind}\""))
         .collect();
-    assert!(kinds.contains("\"Pod\""));
+    assert!(kinds.contains("Pod"));
     let mut files = Vec::new();
     sources(&root.join("src"), &mut files);
     let mut wrong = Vec::new();
@@ -136,10 +135,9 @@ fn only_listed_modules_name_kinds() {
             continue;
         }
         let text = read_to_string(file).expect("readable");
-        let with_strings = Vec::from_iter(code(&text).filter(|line| line.contains('"')));
-        let named = kinds.iter().filter(|kind| with_strings.iter().any(|line| line.contains(kind.as_str())));
-        wrong.extend(named.map(|kind| {
-            format!("{} names {kind}: move the rule to src/api/kinds, or list the module", path.display())
+        let quoted = BTreeSet::from_iter(code(&text).flat_map(|line| line.split('"').skip(1)));
+        wrong.extend(kinds.intersection(&quoted).map(|kind| {
+            format!("{} names {kind:?}: move the rule to src/api/kinds, or list the module", path.display())
         }));
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
