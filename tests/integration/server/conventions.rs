@@ -42,7 +42,8 @@ fn every_command_has_the_documented_exit_codes() {
 
         let usage = help.lines().find(|line| line.starts_with("Usage:")).unwrap();
         let only_needs_a_cluster = usage.ends_with(&format!("{command} [OPTIONS]")) && help.contains("$KUBECONFIG");
-        if only_needs_a_cluster && help.contains("--output") {
+        let changes_this_machine = ["kontiki init", "kontiki join", "kontiki reset"].contains(&command.as_str());
+        if only_needs_a_cluster && !changes_this_machine && help.contains("--output") {
             assert_has(&run(dir, &format!("{command} -o yaml"), "", 1), &["error: "]);
         }
         pending.extend(subcommands(&help).iter().map(|name| format!("{command} {name}")));
