@@ -35,6 +35,15 @@ def add_virtual_ip_later(site: Site) -> None:
     check_cluster(site, voters="n1", nodes="n1")
 
 
+def change_member_address(site: Site) -> None:
+    n1 = site["n1"]
+    other = "192.168.10.11"
+    n1.run(f"ip address add {other}/24 dev eth0")
+    for address in (other, n1.address):
+        n1.run(f"kontiki join --address {address}; kontiki member list | grep -F {address}:7001")
+    n1.run(f"ip address delete {other}/24 dev eth0")
+
+
 def reset_and_use_load_balancer(site: Site) -> None:
     n1 = site["n1"]
     n1.run("kontiki reset --yes; ip neighbor flush all")
@@ -44,7 +53,7 @@ def reset_and_use_load_balancer(site: Site) -> None:
         try:
             site.follow(PAGE, "Use a load balancer")
             site.add("w1", 4).run(site.join_command("--worker"))
-            for machine in site.running():
+            for machine in (n1, site["w1"]):
                 machine.run(f"grep https://{ENDPOINT}:8443 /etc/kubernetes/kubelet.conf")
             check_new_pods(site, "n1", "w1")
             site.add("n2", 2).reject(f"kontiki init --load-balancer {ENDPOINT}:8443", "answers")
@@ -78,8 +87,14 @@ def worker(site: Site) -> None:
     site.follow(PAGE, "Add a worker")
     check_cluster(site, voters="n1 n2 n3", nodes="w1")
     w1.run("test ! -e /var/lib/kontiki/pki")
-    w1.fail("kubectl --kubeconfig /etc/kubernetes/kubelet.conf get secrets --all-namespaces", "Forbidden")
 
+
+def worker_reads_no_secrets(site: Site) -> None:
+    kubectl = "/etc/kontiki/generated/kubernetes/bin/kubectl"
+    site["w1"].fail(f"{kubectl} --kubeconfig /etc/kubernetes/kubelet.conf get secrets --all-namespaces", "Forbidden")
+
+
+def lose_replica(site: Site) -> None:
     site["n1"].switch_off()
     wait_for("the quorum with the witness", lambda: site.kubectl("get --raw /readyz"))
     check_new_pods(site, "w1")
@@ -126,10 +141,13 @@ def disabled_parts(site: Site) -> None:
 STEPS = [
     single_machine,
     add_virtual_ip_later,
+    change_member_address,
     reset_and_use_load_balancer,
     replicas_without_pods,
     witness,
     worker,
+    worker_reads_no_secrets,
+    lose_replica,
     automation_with_fast_failover,
     disabled_parts,
 ]

@@ -116,10 +116,7 @@ pub(super) fn missing_address(network: &Network, ip: Ipv4Addr) -> Problem {
     Problem::error(
         Check::Address,
         format!("{ip} is not an address of this machine, which has {present}"),
-        format!(
-            "assign {ip} to the machine. To use another address, pass --address \
-            "
-        ),
+        format!("assign {ip} to the machine. To use another address, pass --address"),
     )
 }
 
