@@ -84,8 +84,8 @@ class BlankMachine(Machine):
     def fingerprint(self) -> set[str]:
         """The configuration files, state directories, service invocations, routes and firewall tables."""
         output = self.run(
-            "find /etc /opt /root /usr/local ! -type d ! -path '/root/.kube/cache/*' -printf '%p %s %m %T@\\n'\n"
-            "ls -d /var/lib/*; ip route; nft list tables\n"
+            "find /etc /opt /root /usr/local ! -type d ! -path '/root/*cache/*' -printf '%p %s %m %T@\\n'\n"
+            "ls -d /var/lib/*; ip route | grep -v veth; nft list tables\n"
             "systemctl show --property InvocationID --value containerd kontiki kontiki-{kubelet,kube-proxy,pod-network}"
         )
         return set(output.splitlines())

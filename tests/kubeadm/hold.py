@@ -86,7 +86,7 @@ def hold(site: blank.Site) -> None:
             if request == ["stop"]:
                 self.server.shutdown()
 
-    path = Path(os.environ["BLANK_ROOT"]).with_name("machines.socket")
+    path = Path(os.environ["BLANK_ROOT"]).with_name(os.environ.get("MACHINE_SET", "machines") + ".socket")
     path.unlink(missing_ok=True)
     with socketserver.ThreadingUnixStreamServer(str(path), Handler) as server:
         path.chmod(0o600)

@@ -16,7 +16,7 @@ from workloads import start_pods
 
 PAGE = "docs/reference/manual-install.md"
 UNITS = "kontiki kontiki-{controller-manager,scheduler,kubelet,kube-proxy}"
-SETTINGS = f"""find /etc/kontiki /etc/systemd/system /etc/containerd ! -type d | sort | xargs md5sum
+SETTINGS = f"""find /etc/kontiki /etc/systemd/system /etc/containerd -type l -print -o -type f -exec md5sum {{}} + | sort
 for pid in $(systemctl show --value --property MainPID {UNITS}); do readlink /proc/$pid/exe; xargs -0 </proc/$pid/cmdline; done
 ip route show proto 244"""
 PODS = "get pods -o 'jsonpath={.items[*].status.podIP} {..containerID}'"

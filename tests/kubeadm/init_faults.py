@@ -57,6 +57,12 @@ def delete_route(site: Site) -> None:
     within_a_minute(site, "the route returns", lambda: pod_reaches(site, "n2", "n3"))
 
 
+def wait_for_dns_pod(site: Site, node: str) -> None:
+    """Waits until kube-proxy routes to the node's own DNS pod."""
+    rule = f"goto .*kube-dns/udp/dns__10.244.{site[node].host}"
+    wait_for(f"DNS on {node}", lambda: site[node].run(f"nft list table ip kube-proxy | grep '{rule}'"))
+
+
 def fill_disk(site: Site) -> None:
     n3 = site["n3"]
     n3.run("echo 'evictionPressureTransitionPeriod: 5s' >>/etc/kontiki/kubelet.yaml; systemctl restart kontiki-kubelet")
@@ -73,11 +79,13 @@ def fill_disk(site: Site) -> None:
     n3.run(IMPORT_BUSYBOX)
     site.kubectl("delete pod --namespace kube-system --selector k8s-app=kube-dns --field-selector spec.nodeName=n3")
     check_new_pods(site, "n3")
-    site.kubectl("rollout status --namespace kube-system --timeout=5m daemonset/coredns")
+    wait_for_dns_pod(site, "n3")
 
 
 def pull_plug(site: Site) -> None:
     """n1 was the only node when DNS was installed. Not one lookup may fail."""
+    for node in NODES:
+        wait_for_dns_pod(site, node)
     site["n1"].switch_off()
     address = site["n2"].run("kubectl get service on-n3 -o 'jsonpath={.spec.clusterIP}'")
     lookups = "for i in 1 2 3 4 5 6 7 8 9 10; do busybox timeout 2 busybox nslookup -type=a on-n3.default.svc.cluster.local; done"

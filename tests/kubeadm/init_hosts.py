@@ -125,7 +125,7 @@ def join_with_ufw_and_systemd_cgroups(site: Site) -> None:
     w1.run("ufw logging off; ufw --force enable")
     join_with_printed_fix(w1, site.join_command("--worker"), "ufw")
     check_new_pods(site, "n1", "w1")
-    check("deny (incoming)" in w1.run("ufw status verbose"), "the firewall's policy is unchanged")
+    check("-P INPUT DROP" in w1.run("iptables -S INPUT"), "the firewall's policy is unchanged")
     config = json.loads(site.kubectl("get --raw /api/v1/nodes/w1/proxy/configz"))["kubeletconfig"]
     check(config["cgroupDriver"] == "systemd", config)
 
