@@ -28,8 +28,10 @@ pub fn check_serving_certificate(machine: &dyn Machine, address: Ipv4Addr) -> Re
     let has_certificate = machine.exists(SERVING_CERTIFICATE)? && !is_outdated;
     ensure!(
         has_certificate || !kubelet::requests_serving_certificate(machine)?,
-        "the kubelet has no serving certificate for {address} yet: on a replica, see `kubectl get csr` and `journalctl -u {}`",
-        units::CSR_APPROVER
+        "the kubelet has no serving certificate for {address} yet. On a replica, run `kubectl get csr`: \
+         a pending request waits for {}, and an approved one for {}",
+        units::CSR_APPROVER,
+        units::CONTROLLER_MANAGER
     );
     Ok(())
 }
