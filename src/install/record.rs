@@ -12,8 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::Check;
 use crate::machine::{File, Machine};
-use crate::paths;
 use crate::ports::{API_PORT, PEER_PORT};
+use crate::{paths, units};
+
+pub const LOST_RECORD_FIX: &str =
+    "restore it from a copy, or run `kontiki reset --force` and join again with --replace";
 
 /// It contains no secret.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -66,7 +69,17 @@ impl Record {
     /// Returns `None` if neither `init` nor `join` has run on this machine.
     pub fn load(machine: &dyn Machine) -> Result<Option<Record>> {
         let record = machine.read(paths::RECORD)?.map(|bytes| serde_json::from_slice(&bytes));
-        record.transpose().with_context(|| format!("{} is corrupt", paths::RECORD))
+        record.transpose().with_context(|| format!("{} is corrupt ({LOST_RECORD_FIX})", paths::RECORD))
+    }
+
+    /// Whether `init` or `join` has set up this machine, but its record has been deleted or is corrupt.
+    pub fn is_lost(machine: &dyn Machine) -> Result<bool> {
+        Ok(match machine.read(paths::RECORD)? {
+            Some(bytes) => serde_json::from_slice::<Record>(&bytes).is_err(),
+            None => {
+                machine.exists(&paths::drop_in(units::REPLICA))? || machine.exists(&paths::drop_in(units::KUBELET))?
+            }
+        })
     }
 
     pub fn file(&self) -> File {

@@ -24,6 +24,8 @@ pub(super) enum Standing {
     },
     /// The cluster has a member of this name, but it isn't running here. It may belong to a replacement.
     Unproven,
+    /// Without its record, the machine can claim no member and no Node.
+    RecordLost,
     /// No quorum of this machine's cluster has answered.
     Unknown {
         reason: String,
@@ -107,6 +109,11 @@ impl Standing {
         match self {
             Standing::NoMember => Vec::new(),
             Standing::Member { id, cluster } => harm_of_leaving(record, *id, cluster),
+            Standing::RecordLost => vec![format!(
+                "{} is missing or corrupt, so a reset can't check the quorum or remove this machine from its cluster. \
+                 Reboot after the reset, to remove the pods' network interfaces.",
+                paths::RECORD
+            )],
             Standing::Unproven => vec![format!(
                 "The cluster has a member {name}, but it isn't running on this machine at {}. Unless another machine \
                  has replaced this one, run this on another replica: `kontiki member remove {name}`.",

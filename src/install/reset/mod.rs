@@ -19,6 +19,7 @@ mod pods;
 mod simulation;
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use anyhow::{Result, bail, ensure};
 use kontiki_console::describe;
@@ -27,13 +28,16 @@ pub use self::command::{ResetFlags, run};
 use self::files::{AsideName, Inventory};
 use self::membership::{Leave, Standing};
 pub use self::mounts::fuzz;
+use crate::cluster::{ApiAddress, ClusterSettings};
 use crate::machine::{Entry, File, Machine, Program};
-use crate::record::{Record, Role};
+use crate::record::{Origin, Record, Role};
 use crate::step::{Effects, Step, Task};
 use crate::{failover, paths, units};
 
 /// Exists from the moment that the cluster is no longer needed until the reset is complete. It holds the [`AsideName`].
 const JOURNAL: &str = "/etc/kontiki/reset-in-progress";
+/// Exists once the machine has left its cluster, and moves aside with the record.
+const LEFT_CLUSTER: &str = "/etc/kontiki/generated/left-cluster";
 const MANUAL_STEPS: &str = "/usr/share/doc/kontiki/docs/operations/uninstall.md";
 const FOLLOW_KEYS_STATE_DIR: &str = "/var/lib/kontiki-follow-keys";
 
@@ -76,7 +80,8 @@ struct Plan {
 
 /// Fails if a reset was interrupted. The machine may then have half of its data, so nothing else may start its units.
 pub fn ensure_finished(machine: &dyn Machine) -> Result<()> {
-    ensure!(!machine.exists(JOURNAL)?, "a reset of this machine was interrupted: finish it with `kontiki reset`");
+    let is_interrupted = machine.exists(JOURNAL)? || machine.exists(LEFT_CLUSTER)?;
+    ensure!(!is_interrupted, "a reset of this machine was interrupted: finish it with `kontiki reset`");
     Ok(())
 }
 
@@ -94,9 +99,10 @@ pub fn former_members(machine: &dyn Machine) -> Result<Vec<String>> {
 /// Changes nothing.
 fn gather(effects: &Effects<'_>) -> Result<Facts> {
     let machine = effects.machine;
-    let record = Record::load(machine)?;
     let journal = machine.read_text(JOURNAL)?;
     let is_resumed = journal.is_some();
+    let is_record_lost = Record::is_lost(machine)?;
+    let record = if is_record_lost { Some(guess_record(machine, is_resumed)?) } else { Record::load(machine)? };
     if record.is_none() && !is_resumed {
         ensure!(
             !membership::has_data(machine)? && !machine.exists(paths::KUBELET_KUBECONFIG)?,
@@ -105,6 +111,7 @@ fn gather(effects: &Effects<'_>) -> Result<Facts> {
     }
 
     let standing = match &record {
+        _ if is_record_lost => Standing::RecordLost,
         Some(record) => Standing::find(effects, record, is_resumed)?,
         None => Standing::NoMember,
     };
@@ -118,6 +125,27 @@ fn gather(effects: &Effects<'_>) -> Result<Facts> {
     };
     let inventory = Inventory::take(machine, record.as_ref().map(|record| record.role), aside_name)?;
     Ok(Facts { record, is_resumed, standing, owns_node, disposable_files: disposable_files(machine)?, inventory })
+}
+
+/// Infers from our drop-ins what there is to clean up. The result is never used to change the cluster.
+fn guess_record(machine: &dyn Machine, is_resumed: bool) -> Result<Record> {
+    let has_drop_in = |unit| machine.exists(&paths::drop_in(unit));
+    let address = Ipv4Addr::UNSPECIFIED;
+    Ok(Record {
+        // An interrupted reset may have removed the drop-ins, but not yet the kubelet's credentials.
+        role: if is_resumed || has_drop_in(units::KUBELET)? { Role::ReplicaWithNode } else { Role::Replica },
+        name: "NAME".into(),
+        address,
+        interface: String::new(),
+        origin: Origin::Founded,
+        settings: ClusterSettings {
+            pod_network: has_drop_in(units::POD_NETWORK)?,
+            kube_proxy: has_drop_in(units::KUBE_PROXY)?,
+            ..ClusterSettings::new(ApiAddress::Machine(address), address.into(), address.into())
+        },
+        is_established: true,
+        ignored_checks: Vec::new(),
+    })
 }
 
 fn disposable_files(machine: &dyn Machine) -> Result<Vec<String>> {
@@ -184,6 +212,7 @@ impl Plan {
             ));
         }
 
+        self.steps.push(Step::Write(File::new(LEFT_CLUSTER, "")));
         self.steps.push(Step::Phase("Stopping the services".into()));
         self.steps.extend(DEPENDENT_UNITS.map(Step::Stop));
         let deletes_node = facts.owns_node && !is_last;
@@ -202,6 +231,10 @@ impl Plan {
     }
 
     fn clear_machine(&mut self, facts: &Facts) {
+        if let Standing::RecordLost = facts.standing {
+            // Once the drop-ins are gone, only this file tells a repeated reset that there is more to do.
+            self.steps.push(Step::Write(File::new(paths::RECORD, "")));
+        }
         self.steps.push(Step::Write(File::new(JOURNAL, facts.inventory.aside_name.to_string())));
         self.steps.extend([units::BALANCER, units::REPLICA].map(Step::Stop));
         // A removed member keeps restarting, and each start pulls this unit in again.

@@ -375,6 +375,34 @@ fn data_can_be_deleted_after_the_reset() {
 }
 
 #[test]
+fn machine_with_a_lost_record_is_reset_by_force_and_leaves_the_cluster_alone() {
+    for is_deleted in [false, true] {
+        let world = World::healthy(Role::ReplicaWithNode, 3, paths::DATA_DIR);
+        world.machine.put(&paths::drop_in("kontiki-kubelet"), "");
+        if is_deleted {
+            world.machine.erase(paths::GENERATED_DIR)
+        } else {
+            world.machine.put(paths::RECORD, "{")
+        }
+        assert!(world.reset(Options::default(), None).unwrap_err().to_string().contains("missing or corrupt"));
+
+        world.reset(Options { force: true, delete_data: false }, None).unwrap();
+        assert_eq!(world.cluster.member_ids().len(), 3);
+        assert!(!world.machine.exists(paths::RAFT_LOG_DIR).unwrap() && !Record::is_lost(&*world.machine).unwrap());
+    }
+}
+
+#[test]
+fn join_is_rejected_once_a_reset_has_stopped_a_service() {
+    let world = World::healthy(Role::ReplicaWithNode, 3, paths::DATA_DIR);
+    let effects = world.cluster.effects(&*world.machine);
+    let steps = plan(&gather(&effects).unwrap(), Options::default()).unwrap().steps;
+    let first_stop = steps.iter().position(|step| matches!(step, Step::Stop(_))).unwrap();
+    apply(&steps[..=first_stop], &effects).unwrap();
+    assert!(ensure_finished(&*world.machine).is_err());
+}
+
+#[test]
 fn failed_init_needs_no_force() {
     let world = World::healthy(Role::Replica, 1, paths::DATA_DIR);
     world.machine.write(&Record { is_established: false, ..Record::example(Role::Replica) }.file()).unwrap();
@@ -397,7 +425,10 @@ fn rejection_names_its_cause_and_changes_nothing() {
     check(2, "last voting replica", |world| world.cluster.info.borrow_mut().members[1].is_witness = true);
     check(3, "the cluster copy has answered", |world| world.cluster.info.borrow_mut().id = "copy".into());
     check(3, "kontiki member remove n1", |world| assert!(world.host.borrow_mut().running_units.remove("kontiki")));
-    check(3, "wasn't set up by", |world| world.machine.erase(paths::GENERATED_DIR));
+    check(3, "wasn't set up by", |world| {
+        world.machine.erase(paths::GENERATED_DIR);
+        world.machine.erase("/etc/systemd");
+    });
     check(3, "data-dir is /srv", |world| world.machine.put(paths::OPERATOR_REPLICA_CONFIG, "data-dir: /srv"));
     check(3, "fix /etc/kontiki/kontiki.yaml", |world| world.machine.put(paths::OPERATOR_REPLICA_CONFIG, "a: ["));
     check(3, "`kontiki join` on every machine", |world| {

@@ -4,6 +4,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use kontiki_api::object::Fields;
+use kontiki_locations::location::cipher::Key;
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::Request;
@@ -34,6 +37,19 @@ pub fn parse_key(bytes: &[u8]) -> Result<BackupKey> {
     Ok(BackupKey(text))
 }
 
+pub fn fingerprint(key: &str) -> Option<String> {
+    Some(Key::from_bytes(BASE64_STANDARD.decode(key).ok()?.try_into().ok()?).fingerprint())
+}
+
+/// The fingerprints of all backup keys in a cluster's status.
+pub fn fingerprints(status: &Value) -> Vec<String> {
+    const SETTING: &str = "snapshot-encryption-key-file";
+    let differences = status.list_at(&["settingDifferences"]).iter().filter(|row| row["setting"] == SETTING);
+    let of_members = differences.filter_map(|row| row["members"].as_object()).flat_map(|members| members.values());
+    let values = of_members.chain([&status["settings"][SETTING]]);
+    values.filter_map(|value| value[0].as_str().map(str::to_owned)).collect()
+}
+
 pub fn is_directory(backup: &BackupSettings) -> bool {
     backup.location.starts_with('/')
 }
@@ -59,7 +75,16 @@ fn key_in_use<'a>(facts: &'a Facts, record: &Record) -> Option<&'a str> {
     received.or(facts.backup_key.as_ref().filter(|_| has_backed_up)).map(|key| key.0.trim())
 }
 
+fn is_used_by_a_replica(facts: &Facts, key: &str) -> bool {
+    fingerprint(key).is_some_and(|fingerprint| facts.backup_key_fingerprints.contains(&fingerprint))
+}
+
 fn choose_key<'a>(request: &'a Request<'_>, facts: &'a Facts, record: &Record) -> Option<&'a str> {
+    // This repairs a replica whose key differs from another's.
+    if let Some(given) = request.backup_key.as_ref().filter(|given| is_used_by_a_replica(facts, &given.0)) {
+        return Some(&given.0);
+    }
+
     // With several replicas, each would generate a different key.
     let is_first = record.origin == Origin::Founded && !record.is_established;
     let is_alone = record.is_established && facts.cluster.as_ref().is_some_and(|cluster| cluster.members.len() == 1);
@@ -79,6 +104,7 @@ pub fn problems(request: &Request<'_>, facts: &Facts, record: &Record) -> Vec<Pr
         return problems;
     };
 
+    let is_unlike_the_others = |key| !facts.backup_key_fingerprints.is_empty() && !is_used_by_a_replica(facts, key);
     match (choose_key(request, facts, record), &request.backup_key) {
         (None, _) => reject(
             "the cluster has a backup location, but this machine has no backup key",
@@ -91,6 +117,10 @@ pub fn problems(request: &Request<'_>, facts: &Facts, record: &Record) -> Vec<Pr
         (Some(chosen), Some(given)) if chosen != given.0 => {
             reject("--backup-key-file differs from the key that the cluster uses", "remove the flag");
         }
+        (Some(chosen), _) if is_unlike_the_others(chosen) => reject(
+            "another replica already uses a different backup key",
+            &format!("pass --backup-key-file with a copy of that replica's {}", paths::BACKUP_KEY),
+        ),
         _ => {}
     }
 

@@ -61,7 +61,8 @@ pub fn choose(request: &Request<'_>, facts: &Facts) -> Result<Choices> {
         (record.is_established && role.is_member())
             || earlier.is_some_and(|earlier| peer.address == Some(earlier.address))
     };
-    peers.retain(|peer| peer.name != record.name || !(is_replacing || is_this_machine(peer)));
+    let own_name = &earlier.unwrap_or(&record).name;
+    peers.retain(|peer| peer.name != *own_name || !(is_replacing || is_this_machine(peer)));
 
     let mut intent = Intent { resumed: earlier.is_some(), peers, ..Intent::of(&record) };
     intent.address = intent.address.filter(|_| local.is_ok());

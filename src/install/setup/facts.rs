@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use kontiki_api::codec::from_yaml;
 use kontiki_api::release::Release;
+use kontiki_base::protocol::STATUS;
 use kontiki_console::describe;
 
 use super::choices::Choices;
@@ -12,9 +14,9 @@ use super::tasks::until_answered;
 use super::{Invitation, Request, backup};
 use crate::apply::needs_restart;
 use crate::cluster::{BackupKey, ClusterInfo, serves_https};
-use crate::host::{self, Problem};
+use crate::host::{self, Check, Problem};
 use crate::machine::{Connection, Entry, Machine, Program};
-use crate::record::{Origin, Record, Role};
+use crate::record::{LOST_RECORD_FIX, Origin, Record, Role};
 use crate::replace::Replacement;
 use crate::step::Effects;
 use crate::{node, paths, reset, restore, units};
@@ -58,6 +60,8 @@ pub struct Facts {
     pub answering_former_members: Vec<String>,
     /// `None` unless this machine backs up to a directory.
     pub backup_directory: Option<DirectoryState>,
+    /// The fingerprints of the backup keys that replicas use. Only read when a running replica may get a new key.
+    pub backup_key_fingerprints: Vec<String>,
     /// Whether the member has a configuration change to take up.
     pub member_needs_restart: bool,
     /// The results of host checks that need more than the host facts.
@@ -77,7 +81,9 @@ pub enum DirectoryState {
     Missing,
     /// The user `kontiki` can't write to it.
     Unwritable,
-    Writable,
+    Writable {
+        has_snapshots: bool,
+    },
 }
 
 impl Facts {
@@ -86,6 +92,8 @@ impl Facts {
         reset::ensure_finished(machine)?;
 
         let record = Record::load(machine)?;
+        ensure!(!Record::is_lost(machine)?, "{} is missing: {LOST_RECORD_FIX}", paths::RECORD);
+
         let backup_key = machine.read(paths::BACKUP_KEY)?.map(|bytes| backup::parse_key(&bytes));
         let mut facts = Facts {
             host,
@@ -148,11 +156,22 @@ impl Facts {
         let Choices { record, intent, .. } = choices;
         if record.role.is_node() {
             self.host_problems.extend(node::problems(machine, record.settings.pod_network));
+            if let Some(Err(cause)) =
+                machine.read(paths::OPERATOR_KUBELET_CONFIG)?.map(|text| from_yaml(&text).map(drop))
+            {
+                let message = format!("{} is invalid: {cause}", paths::OPERATOR_KUBELET_CONFIG);
+                self.host_problems.push(Problem::error(Check::Installation, message, "correct the file"));
+            }
         }
         if let Some(backup) = backup::of(record).filter(|backup| backup::is_directory(backup)) {
             self.backup_directory = Some(directory_state(machine, &backup.location)?);
         }
         if self.has_identity {
+            let may_get_key = request.backup_key.is_some() || self.record.as_ref().and_then(backup::of).is_none();
+            if backup::of(record).is_some() && may_get_key && self.cluster.is_some() && !self.uses_token {
+                self.backup_key_fingerprints = backup::fingerprints(&effects.cluster.get(STATUS)?.unwrap_or_default());
+            }
+
             let config = MemberConfig::new(record, choices.kubernetes_version.as_deref(), self.host.memory_bytes);
             let files = [config.file(&record.origin), member_drop_in(record)];
             self.member_needs_restart = record.role.is_member() && needs_restart(machine, units::REPLICA, files)?;
@@ -180,7 +199,10 @@ fn directory_state(machine: &dyn Machine, path: &str) -> Result<DirectoryState> 
     }
     let test = ["--reuid=kontiki", "--regid=kontiki", "--init-groups", "test", "-d", path, "-a", "-w", path];
     let is_writable = machine.run(&Program::new("setpriv", test))?.succeeded();
-    Ok(if is_writable { DirectoryState::Writable } else { DirectoryState::Unwritable })
+    // A share may deny root what it allows the replica.
+    let names = machine.list(path).unwrap_or_default();
+    let has_snapshots = names.iter().any(|name| name.starts_with("kontiki-") && name.contains(".snapshot"));
+    Ok(if is_writable { DirectoryState::Writable { has_snapshots } } else { DirectoryState::Unwritable })
 }
 
 fn api_address_use(effects: &Effects<'_>, record: &Record) -> AddressUse {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::choices::{Choices, current_settings};
 use super::config::MemberConfig;
-use super::facts::{AddressUse, Facts};
+use super::facts::{AddressUse, DirectoryState, Facts};
 use super::{Goal, Request, backup};
 use crate::cluster::{ApiAddress, ClusterSettings};
 use crate::host::{self, Check, Peer, Problem};
@@ -166,6 +166,13 @@ fn second_cluster(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Ve
             "choose an unused address, outside the range of your DHCP server",
         )),
         _ => {}
+    }
+    if facts.backup.is_none() && facts.backup_directory == Some(DirectoryState::Writable { has_snapshots: true }) {
+        problems.push(Problem::error(
+            Check::FormerCluster,
+            "the backup directory already has another cluster's snapshots",
+            "to get that cluster back, use --restore instead of --backup. Otherwise, choose another directory",
+        ));
     }
     if !facts.answering_former_members.is_empty() {
         problems.push(Problem::error(

@@ -97,7 +97,7 @@ impl Host {
         let request = Request {
             goal,
             flags,
-            backup_key: None,
+            backup_key: flags.backup_key_file.as_ref().map(|_| BackupKey(BACKUP_KEY.into())),
             generated_key: BackupKey(BACKUP_KEY.into()),
             s3_environment: BTreeMap::from([("AWS_SECRET_ACCESS_KEY".into(), S3_SECRET.into())]),
         };

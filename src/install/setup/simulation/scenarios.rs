@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use super::world::{Host, World};
-use super::{INIT, join_line};
+use super::{BACKUP_KEY, INIT, join_line};
 use crate::apply::preview;
-use crate::cluster::{ApiAddress, TokenRole};
+use crate::cluster::{ApiAddress, BackupKey, BackupSettings, TokenRole};
 use crate::host::Check;
 use crate::machine::Connection;
 use crate::machine::fake::success;
@@ -141,6 +141,42 @@ fn restart_that_would_break_the_quorum_is_rejected() {
     world.change_settings(|settings| settings.api_address = ApiAddress::load_balancer("balancer").unwrap());
     assert_rejected(&first, "join", &["error [quorum]"]);
     first.execute("join --ignore-check quorum").unwrap();
+}
+
+#[test]
+fn added_backup_needs_the_key_of_the_other_replicas() {
+    let world = founder().world.clone();
+    let second = world.blank_host("n2", 2);
+    second.execute(&join_line(&world.token(TokenRole::Replica))).unwrap();
+    let backup = BackupSettings { location: "s3://bucket/site".into(), s3_endpoint: None };
+    world.change_settings(|settings| settings.backup = Some(backup));
+    world.cluster.borrow_mut().as_mut().unwrap().backup_key = Some(BackupKey(format!("{BACKUP_KEY}\n")));
+
+    second.machine.put(paths::BACKUP_KEY, &BACKUP_KEY.replace('c', "d"));
+    assert_rejected(&second, "join", &["different backup key"]);
+    second.machine.put(paths::BACKUP_KEY, BACKUP_KEY);
+    second.execute("join").unwrap();
+
+    second.machine.put(paths::BACKUP_KEY, &BACKUP_KEY.replace('c', "d"));
+    second.execute("join --backup-key-file right.key").unwrap();
+    world.assert_no_violation();
+}
+
+#[test]
+fn used_backup_directory_and_invalid_kubelet_config_are_rejected() {
+    let host = blank();
+    host.machine.put("/mnt/backup/kontiki-57d2a5105abb7689-2027-01-02T161246Z.snapshot", "");
+    host.machine.put(paths::OPERATOR_KUBELET_CONFIG, "maxPods: [");
+    assert_rejected(&host, "init --backup /mnt/backup", &["use --restore", "kubelet.yaml is invalid"]);
+}
+
+#[test]
+fn lost_record_names_the_way_out() {
+    let host = founder();
+    host.machine.put(paths::RECORD, "");
+    assert_rejected(&host, "join", &["is corrupt", "reset --force"]);
+    host.machine.erase(paths::GENERATED_DIR);
+    assert_rejected(&host, INIT, &["is missing", "reset --force"]);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::cluster::{
 use crate::machine::fake::{FakeMachine, success};
 use crate::machine::{Connection, Output, Program};
 use crate::paths;
+use crate::setup::backup::fingerprint;
 
 pub const TOKEN_SECRET: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e700";
 pub const OPERATOR_CONFIG: &str = "data-dir: /var/lib/kontiki\nmemory-limit: 3Gi\n";
@@ -344,7 +345,11 @@ impl ClusterApi for Host {
             ));
         }
         if path == "/kontiki/status" {
-            return Ok(Some(json!({"backup": {"safeUntil": "2027-01-01T00:00:00Z"}})));
+            let key = self.world.describe(TokenRole::Replica)?.backup_key.and_then(|key| fingerprint(key.0.trim()));
+            let difference = json!({"setting": "snapshot-encryption-key-file", "members": {"n1": key.as_slice()}});
+            return Ok(Some(
+                json!({"backup": {"safeUntil": "2027-01-01T00:00:00Z"}, "settingDifferences": [difference]}),
+            ));
         }
         Ok(self.world.objects.borrow().contains(path).then(|| json!({})))
     }
