@@ -75,7 +75,7 @@ kinds! {
     DNS_MISSING: "dns_missing", Critical, [], "the cluster DNS Service has been deleted",
         "To recreate it, run `kontiki join` without arguments on a replica's machine.";
     DNS_DOWN: "dns_down", Critical, ["services"], "the cluster DNS Service has no ready endpoints",
-        "Run `kubectl -n kube-system logs -l k8s-app=kube-dns`. If there is no pod, run `kubectl -n kube-system get daemonsets,deployments`.";
+        "Run `kubectl -n kube-system get daemonsets,deployments,pods,services -o wide --show-labels`. If the pods exist, read their logs.";
     API_SERVICE: "apiservice_unavailable", Warning, [], "[APIService is|APIServices are] unavailable",
         "Repair its server: see `kubectl describe OBJECT`. If its add-on is gone, delete that object.";
     CERTIFICATE: "certificate_expiring", Warning, [], "[webhook or APIService needs|webhooks or APIServices need] a new certificate",

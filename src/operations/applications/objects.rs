@@ -9,6 +9,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+/// Even with a short lease, a heartbeat may be this old, because its time comes from another clock.
+const MIN_HEARTBEAT_SECONDS: i64 = 10;
+
 /// An optional time, in Unix seconds.
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(from = "Option<String>")]
@@ -86,6 +89,13 @@ pub(super) struct LeaseSpec {
     pub holder_identity: String,
     pub lease_duration_seconds: i64,
     pub renew_time: Timestamp,
+}
+
+impl LeaseSpec {
+    /// The age in seconds after which a node has missed more than one renewal.
+    pub fn max_heartbeat_age(&self) -> i64 {
+        MIN_HEARTBEAT_SECONDS.max(self.lease_duration_seconds / 2)
+    }
 }
 
 impl Lease {

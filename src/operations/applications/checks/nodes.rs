@@ -34,6 +34,12 @@ pub(super) fn check(run: &mut Run<'_>) {
             run.problems.add(KUBELET_VERSION.at(name, &message));
         }
     }
+    // Raft notices a dead machine before its heartbeat is late.
+    for member in run.facts.members.iter().filter(|member| member.is_down) {
+        if run.nodes.get(&member.name).is_some_and(Node::is_ready) {
+            run.problems.add(PARTIAL.at(&member.name, "the member is unreachable, so its machine may be down"));
+        }
+    }
     check_addresses(run);
     check_schedulability(run);
 }
@@ -137,10 +143,10 @@ pub(super) fn check_heartbeats(run: &mut Run<'_>, recent_revision: Revision) {
             let direction = if age < 0 { "ahead of" } else { "behind" };
             let message = format!("about {} minutes {direction} this replica's clock", (age.abs() + 30) / 60);
             run.problems.add(NODE_CLOCK.at(name, &message));
-        } else if age > spec.lease_duration_seconds {
-            let expired = renewed + spec.lease_duration_seconds;
-            run.problems
-                .add(SILENT_NODE.at(name, "the kubelet's lease has expired").since(expired, grace(node, expired)));
+        } else if age > spec.max_heartbeat_age() {
+            let since = renewed + spec.max_heartbeat_age();
+            let symptom = SILENT_NODE.at(name, "the kubelet has stopped renewing its lease, or its clock is behind");
+            run.problems.add(symptom.since(since, grace(node, since)));
         }
     }
 }

@@ -196,6 +196,14 @@ fn lease_tells_a_wrong_clock_from_a_dead_kubelet() {
     assert!(site.expect("warning node_clock").contains("10 minutes behind"));
     site.facts.now += RECENT_SECONDS;
     site.expect("warning node_silent");
+
+    for (age, expected) in [(21, "pending node_silent"), (20, "")] {
+        let lease = json!({"spec": {"renewTime": ago(age - RECENT_SECONDS), "leaseDurationSeconds": 40}});
+        site.put("leases.coordination.k8s.io/kube-node-lease/a", lease);
+        site.expect(expected);
+    }
+    site.facts.members.push(Member { name: "a".to_owned(), is_down: true, ..Member::default() });
+    site.expect("note partial");
 }
 
 #[test]

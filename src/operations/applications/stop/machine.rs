@@ -8,9 +8,6 @@ use crate::applications::nodes::Node;
 use crate::applications::objects::Lease;
 use crate::applications::observations::Member;
 
-/// Even with a short lease, a heartbeat may be this old, because its time comes from another clock.
-const MIN_HEARTBEAT_SECONDS: i64 = 10;
-
 /// Where something runs. See [`super::Spread`].
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Location {
@@ -65,7 +62,7 @@ fn has_heartbeat(facts: &Facts, node: &str) -> bool {
         // Simulated and virtual nodes may have no lease.
         return true;
     };
-    let max_age = MIN_HEARTBEAT_SECONDS.max(lease.lease_duration_seconds / 2);
+    let max_age = lease.max_heartbeat_age();
     lease.renew_time.0.is_some_and(|renewed| (facts.now - renewed).abs() <= max_age)
 }
 
