@@ -66,8 +66,18 @@ fn missing_network_state(machine: &dyn Machine, facts: &Facts, intent: &Intent) 
         ];
         let broken = parts.into_iter().filter(|(is_broken, _)| *is_broken);
         problems.extend(broken.map(|(_, message)| missing(Check::PodNetwork, message, POD_NETWORK)));
+        problems.extend(interface_not_forwarding(machine, facts, intent).filter(|_| !is_not_forwarding));
     }
     problems
+}
+
+/// Forwarding can be off for one interface while the global setting is on.
+fn interface_not_forwarding(machine: &dyn Machine, facts: &Facts, intent: &Intent) -> Option<Problem> {
+    let interface = &facts.network.address(intent.address?)?.interface;
+    let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
+    let is_off = read(machine, &path).is_ok_and(|value| value.trim() == "0");
+    let message = format!("IP forwarding is off on {interface}, so pods get no traffic from other machines");
+    is_off.then(|| Problem::error(Check::PodNetwork, message, format!("run: echo 1 >{path}")))
 }
 
 fn lacks_pod_routes(facts: &Facts, intent: &Intent) -> bool {

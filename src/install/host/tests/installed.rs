@@ -186,6 +186,11 @@ fn a_failed_verification_includes_the_causes() {
     {
         assert!(error.contains(part), "{part} in {error}");
     }
+
+    machine.put("/proc/sys/net/ipv4/ip_forward", "1\n");
+    machine.put("/proc/sys/net/ipv4/conf/eth0/forwarding", "0\n");
+    let error = verify(&effects, &record).unwrap_err().to_string();
+    assert!(error.contains("IP forwarding is off on eth0"), "{error}");
     verify(&effects, &Record { ignored_checks: vec![Check::PodToPod], ..record }).unwrap();
 }
 
