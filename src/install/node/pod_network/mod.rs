@@ -73,7 +73,14 @@ pub fn run(machine: &dyn Machine, flags: Flags) -> Result<()> {
 }
 
 pub fn enable_forwarding(machine: &dyn Machine) -> Result<()> {
-    update(machine, &File::new(IP_FORWARD, "1\n")).map(drop)
+    enable_sysctl(machine, IP_FORWARD)
+}
+
+fn enable_sysctl(machine: &dyn Machine, path: &str) -> Result<()> {
+    if update(machine, &File::new(path, "1\n"))? {
+        machine.report(&format!("turned on {path}"));
+    }
+    Ok(())
 }
 
 /// The subnet from which new pods on this node get their addresses.
@@ -112,6 +119,8 @@ impl PodNetwork {
         add_routes(machine, &layout)?;
         if !self.flags.routes_only {
             enable_forwarding(machine)?;
+            // An interface's own setting overrides the global one.
+            enable_sysctl(machine, &format!("/proc/sys/net/ipv4/conf/{}/forwarding", layout.node.interface))?;
             if is_new || nftables::rules(machine, TABLE, "postrouting")?.is_empty() {
                 let added = machine.output(&Program::new("nft", [layout.masquerading()]));
                 added.context("failed to add the masquerading rule, which needs the package nftables")?;

@@ -73,7 +73,7 @@ fn one_pass_repairs_any_damage_and_the_next_changes_nothing() {
                 0 => kernel.borrow_mut().host = random.random_range(4..6),
                 1 => kernel.borrow_mut().routes.retain(|_, _| random.random_bool(0.9)),
                 2 => kernel.borrow_mut().rule = None,
-                3 => machine.put(IP_FORWARD, "0\n"),
+                3 => machine.erase("/proc/sys"),
                 4 => machine.erase(CNI_CONFIG),
                 _ => {
                     machine.interrupt_after(Some(random.random_range(0..7)));
@@ -98,6 +98,7 @@ fn one_pass_repairs_any_damage_and_the_next_changes_nothing() {
         );
         assert_eq!(configured_subnet(&machine).unwrap(), subnet.parse().ok());
         assert_eq!(machine.text(IP_FORWARD).unwrap(), "1\n");
+        assert_eq!(machine.text("/proc/sys/net/ipv4/conf/eth0/forwarding").unwrap(), "1\n");
     }
     // A package upgrade opens no ports in a manual installation.
     assert!(!machine.text(CNI_CONFIG).unwrap().contains("portmap"));
