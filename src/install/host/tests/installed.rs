@@ -188,9 +188,9 @@ fn a_failed_verification_includes_the_causes() {
     }
 
     machine.put("/proc/sys/net/ipv4/ip_forward", "1\n");
-    machine.put("/proc/sys/net/ipv4/conf/eth0/forwarding", "0\n");
+    machine.put("/proc/sys/net/ipv4/conf/eth1/forwarding", "0\n");
     let error = verify(&effects, &record).unwrap_err().to_string();
-    assert!(error.contains("IP forwarding is off on eth0"), "{error}");
+    assert!(error.contains("IP forwarding is off on eth1"), "{error}");
     verify(&effects, &Record { ignored_checks: vec![Check::PodToPod], ..record }).unwrap();
 }
 
