@@ -1,11 +1,12 @@
 """Tests docs/operations/nodes.md and add-ons.md on one replica, and briefly a worker."""
 
 import json
+import shutil
 import socket
 import ssl
 
 from blank import Site
-from machines import wait_for
+from machines import program, wait_for
 from scenarios import check
 from workloads import check_new_pods, host_port_answers, pod_reaches, within_a_minute
 
@@ -39,9 +40,10 @@ def delete_images(site: Site) -> None:
 def change_name_server(site: Site) -> None:
     """The new name server runs on the machine itself."""
     n1 = site["n1"]
+    shutil.copy(program("coredns"), n1.path("/usr/local/bin/coredns"))
+    n1.write("/etc/Corefile", ". {\n hosts {\n 192.0.2.7 printer.office.test\n }\n}")
     n1.run(
-        "echo 'printer.office.test 192.0.2.7' >/etc/dnsd.conf\n"
-        f"systemd-run busybox dnsd -i {n1.address}\n"
+        "systemd-run coredns -conf /etc/Corefile\n"
         f"printf 'nameserver %s\\n' 127.0.0.53 {n1.address} >/etc/resolv.conf"
     )
     lookup = "exec on-n1 -- busybox nslookup -type=a printer.office.test"
