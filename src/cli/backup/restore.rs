@@ -232,6 +232,7 @@ fn inspect(flags: &Restore, at: Option<u64>, pki_dir: &Path) -> anyhow::Result<C
 
     let release = state.get(release::CURRENT).map_or(Ok(Release::DEFAULT), release::read);
     Ok(Contents {
+        requested_time: None,
         cluster: format!("{:016x}", backup.repository.cluster),
         time: restore_point(at, &state),
         release: release.map_err(anyhow::Error::msg)?.to_string(),

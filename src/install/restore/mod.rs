@@ -38,8 +38,8 @@ pub struct RestoreFlags {
     #[arg(id = "restore", long = "restore", value_name = "location", value_hint = clap::ValueHint::DirPath)]
     pub location: Option<String>,
     /// Restore objects as they were just before this time, or this long ago. Default: the latest state
-    #[arg(long, value_name = "time", value_parser = moment, requires = "restore")]
-    pub restore_at: Option<Time>,
+    #[arg(long, value_name = "time", value_parser = RequestedTime::parse, requires = "restore")]
+    pub restore_at: Option<RequestedTime>,
     /// Cluster ID, if the backup location contains several clusters
     #[arg(long, value_name = "id", requires = "restore")]
     pub restore_cluster: Option<String>,
@@ -51,6 +51,19 @@ pub struct RestoreFlags {
     pub old_machines_are_off: bool,
 }
 
+/// A relative time names another moment in each run, so a repeated command is recognized by the text.
+#[derive(Debug, Clone)]
+pub struct RequestedTime {
+    text: String,
+    time: Time,
+}
+
+impl RequestedTime {
+    fn parse(text: &str) -> Result<RequestedTime, String> {
+        Ok(RequestedTime { text: text.to_owned(), time: moment(text)? })
+    }
+}
+
 /// What a restore would yield. `kontiki backup restore --inspect` prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -58,6 +71,8 @@ pub struct Contents {
     pub cluster: String,
     /// The restore point.
     pub time: String,
+    /// The text of `--restore-at`.
+    pub requested_time: Option<String>,
     /// The Kubernetes minor version.
     pub release: String,
     pub settings: ClusterSettings,
@@ -89,7 +104,7 @@ pub fn inspect(
         arguments.extend([format!("--data-dir={}", paths::DATA_DIR), format!("--encryption-key-file={key_file}")]);
         arguments.extend(s3_endpoint.map(|url| format!("--s3-endpoint={url}")));
         arguments.extend(cluster.map(|id| format!("--cluster={id}")));
-        arguments.extend(flags.restore_at.map(|at| format!("--at={}", at.to_micro_string())));
+        arguments.extend(flags.restore_at.as_ref().map(|at| format!("--at={}", at.time.to_micro_string())));
         arguments.extend(flags.restore_partial.then(|| "--partial".to_owned()));
         command
     };
@@ -107,6 +122,7 @@ pub fn inspect(
         // The location may have moved since, and this is the one that is known to work.
         let s3_endpoint = s3_endpoint.map(str::to_owned);
         contents.settings.backup = Some(BackupSettings { location: location.to_owned(), s3_endpoint });
+        contents.requested_time = flags.restore_at.as_ref().map(|at| at.text.clone());
         contents
     };
 
@@ -126,7 +142,10 @@ fn saved_contents(machine: &dyn Machine, flags: &RestoreFlags) -> Result<Content
         flags.restore_cluster.as_ref().is_none_or(is_same_cluster),
         "this machine has already restored the cluster {cluster}. {ADVICE}"
     );
-    // A relative --restore-at names another time in each run, so it can't be compared.
+    ensure!(
+        flags.restore_at.as_ref().map(|at| &at.text) == contents.requested_time.as_ref(),
+        "this machine has already restored the state of {time}, with another --restore-at. {ADVICE}"
+    );
     machine
         .report(&format!("This machine has already restored the state of {time}. To restore another, reset it first."));
     Ok(contents)

@@ -19,6 +19,7 @@ fn machine() -> FakeMachine {
             let contents = Contents {
                 cluster: "00c1".into(),
                 time: "noon".into(),
+                requested_time: None,
                 release: "1.36".into(),
                 settings: Record::example(Role::Replica).settings,
                 former_members: [("192.168.10.2:7001".into(), "n2".into())].into(),
@@ -79,6 +80,16 @@ fn old_member_blocks_each_run_until_the_replica_has_started() {
     machine.on_run(|_, _| Ok(failure("the backup location is down")));
     restore(&machine, &flags()).unwrap();
     assert_fails(&machine, &RestoreFlags { restore_cluster: Some("c2".into()), ..flags() }, "already restored");
+}
+
+#[test]
+fn repeated_restore_must_ask_for_the_same_time() {
+    let machine = machine();
+    let at = |text| RestoreFlags { restore_at: Some(RequestedTime::parse(text).unwrap()), ..flags() };
+    restore(&machine, &at("6m")).unwrap();
+    restore(&machine, &at("6m")).unwrap();
+    assert_fails(&machine, &at("1h"), "another --restore-at");
+    assert_fails(&machine, &flags(), "another --restore-at");
 }
 
 #[test]

@@ -24,7 +24,10 @@ use crate::{host, paths};
 
 const TOKEN_LIFETIME_HOURS: u64 = 24;
 
-pub fn init(flags: &InitFlags) -> Result<()> {
+/// Checks a flag file as `kontiki serve` would. Only the command line knows those flags.
+type ConfigValidator = fn(path: &str) -> Result<(), String>;
+
+pub fn init(flags: &InitFlags, validate_config: ConfigValidator) -> Result<()> {
     let is_restore = flags.restore.location.is_some();
     ensure!(
         flags.settings.backup_s3_endpoint.is_none() || flags.settings.backup.is_some() || is_restore,
@@ -34,21 +37,21 @@ pub fn init(flags: &InitFlags) -> Result<()> {
         !(is_restore && flags.common.backup_key_file.as_ref().is_some_and(InputFile::is_stream)),
         UsageError::new("--restore reads --backup-key-file several times, so it can't be stdin or a pipe")
     );
-    run(Goal::Init(flags), &flags.common)
+    run(Goal::Init(flags), &flags.common, validate_config)
 }
 
-pub fn join(flags: &JoinFlags, token: Option<&Token>) -> Result<()> {
+pub fn join(flags: &JoinFlags, token: Option<&Token>, validate_config: ConfigValidator) -> Result<()> {
     let replaces = flags.replace.as_deref();
     ensure!(
         replaces.zip(flags.common.name.as_deref()).is_none_or(|(replaced, name)| replaced == name),
         UsageError::new("a replacement takes the name of the machine that it replaces: remove --name")
     );
     let invitation = flags.server.as_deref().zip(token).map(|(server, token)| Invitation { server, token, replaces });
-    run(invitation.map_or(Goal::Refresh, Goal::Join), &flags.common)
+    run(invitation.map_or(Goal::Refresh, Goal::Join), &flags.common, validate_config)
 }
 
-fn run(goal: Goal<'_>, flags: &CommonFlags) -> Result<()> {
-    let request = read_request(goal, flags)?;
+fn run(goal: Goal<'_>, flags: &CommonFlags, validate_config: ConfigValidator) -> Result<()> {
+    let request = read_request(goal, flags, validate_config)?;
     LocalMachine::require_root()?;
     let _lock = (!flags.dry_run).then(LocalMachine::lock).transpose()?;
     let machine = LocalMachine::new();
@@ -96,7 +99,7 @@ fn run(goal: Goal<'_>, flags: &CommonFlags) -> Result<()> {
     Ok(())
 }
 
-fn read_request<'a>(goal: Goal<'a>, flags: &'a CommonFlags) -> Result<Request<'a>> {
+fn read_request<'a>(goal: Goal<'a>, flags: &'a CommonFlags, validate_config: ConfigValidator) -> Result<Request<'a>> {
     if let Some(check) = flags.ignore_check.iter().find(|check| MANDATORY_CHECKS.contains(check)) {
         return Err(UsageError::new(format!("--ignore-check: {check} protects data, and can't be ignored")).into());
     }
@@ -111,6 +114,7 @@ fn read_request<'a>(goal: Goal<'a>, flags: &'a CommonFlags) -> Result<Request<'a
         goal,
         flags,
         backup_key: flags.backup_key_file.as_ref().map(read_key).transpose()?,
+        operator_config_error: validate_config(paths::OPERATOR_REPLICA_CONFIG).err(),
         generated_key: backup::generate_key(),
         s3_environment: variables.filter(|(name, _)| name.starts_with("AWS_")).collect(),
     })

@@ -122,7 +122,7 @@ impl MemberConfig {
     }
 }
 
-fn parse_flags(text: &[u8]) -> Result<serde_json::Map<String, Value>, String> {
+pub fn parse_flags(text: &[u8]) -> Result<serde_json::Map<String, Value>, String> {
     let (yaml, _) = yaml::from_yaml_file(text, Scalars::Text)?;
     match (yaml.repeated.first(), yaml.value) {
         (Some(repeated), _) => Err(repeated.clone()),

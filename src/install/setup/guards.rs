@@ -7,7 +7,7 @@ use kontiki_api::release::Release;
 use serde_json::json;
 
 use super::choices::{Choices, current_settings};
-use super::config::MemberConfig;
+use super::config::{MemberConfig, parse_flags};
 use super::facts::{AddressUse, DirectoryState, Facts};
 use super::{Goal, Request, backup};
 use crate::cluster::{ApiAddress, ClusterSettings};
@@ -280,7 +280,7 @@ fn kubernetes_version(request: &Request<'_>, facts: &Facts, choices: &Choices) -
     vec![problem]
 }
 
-fn member_config(_: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Problem> {
+fn member_config(request: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Problem> {
     let record = &choices.record;
     if !record.role.is_member() {
         return Vec::new();
@@ -288,6 +288,14 @@ fn member_config(_: &Request<'_>, facts: &Facts, choices: &Choices) -> Vec<Probl
 
     let config = MemberConfig::new(record, choices.kubernetes_version.as_deref(), facts.host.memory_bytes);
     let mut problems = config.conflicts(facts.operator_config.as_deref(), record.is_established);
+    // `conflicts` has already reported a file that is missing or isn't YAML.
+    if facts.operator_config.as_deref().is_some_and(|text| parse_flags(text).is_ok()) {
+        problems.extend(
+            request.operator_config_error.as_ref().map(|cause| {
+                error(format!("{} is invalid: {cause}", paths::OPERATOR_REPLICA_CONFIG), "correct the file")
+            }),
+        );
+    }
     if record.name.contains('.') {
         problems.push(error(format!("the member name {} contains a dot", record.name), "choose another --name"));
     }

@@ -46,6 +46,8 @@ struct Request<'a> {
     flags: &'a CommonFlags,
     /// From `--backup-key-file`.
     backup_key: Option<BackupKey>,
+    /// Why `kontiki serve` would reject the operator's flag file.
+    operator_config_error: Option<String>,
     /// For a new backup that has no other key.
     generated_key: BackupKey,
     /// The command's `AWS_*` variables.

@@ -98,6 +98,7 @@ impl Host {
             goal,
             flags,
             backup_key: flags.backup_key_file.as_ref().map(|_| BackupKey(BACKUP_KEY.into())),
+            operator_config_error: None,
             generated_key: BackupKey(BACKUP_KEY.into()),
             s3_environment: BTreeMap::from([("AWS_SECRET_ACCESS_KEY".into(), S3_SECRET.into())]),
         };

@@ -7,8 +7,8 @@ use super::{BACKUP_KEY, INIT, join_line};
 use crate::apply::preview;
 use crate::cluster::{ApiAddress, BackupKey, BackupSettings, TokenRole};
 use crate::host::Check;
-use crate::machine::Connection;
 use crate::machine::fake::success;
+use crate::machine::{Access, Connection, File, Machine};
 use crate::paths;
 use crate::record::Record;
 
@@ -152,12 +152,13 @@ fn added_backup_needs_the_key_of_the_other_replicas() {
     world.change_settings(|settings| settings.backup = Some(backup));
     world.cluster.borrow_mut().as_mut().unwrap().backup_key = Some(BackupKey(format!("{BACKUP_KEY}\n")));
 
-    second.machine.put(paths::BACKUP_KEY, &BACKUP_KEY.replace('c', "d"));
+    let put_key = |key: &str| second.machine.write(&File::new(paths::BACKUP_KEY, key).access(Access::Replica)).unwrap();
+    put_key(&BACKUP_KEY.replace('c', "d"));
     assert_rejected(&second, "join", &["different backup key"]);
-    second.machine.put(paths::BACKUP_KEY, BACKUP_KEY);
+    put_key(BACKUP_KEY);
     second.execute("join").unwrap();
 
-    second.machine.put(paths::BACKUP_KEY, &BACKUP_KEY.replace('c', "d"));
+    put_key(&BACKUP_KEY.replace('c', "d"));
     second.execute("join --backup-key-file right.key").unwrap();
     world.assert_no_violation();
 }
