@@ -21,12 +21,13 @@ use kontiki_server::config::Config;
 pub type ReadFlags = Arc<dyn Fn() -> anyhow::Result<Config> + Send + Sync>;
 
 /// The flags whose files a running replica reads again. `--config` is compared by its flags, and keys by their ids.
-pub const RELOADED: [&str; 18] = [
+pub const RELOADED: [&str; 19] = [
     "audit-policy-file",
     "authentication-config",
     "authorization-config",
     "client-ca-file",
     "config",
+    "config-defaults",
     "encryption-provider-config",
     "kubelet-certificate-authority",
     "kubelet-client-certificate",
@@ -118,7 +119,9 @@ pub(super) fn files_of_flags(config: &Config) -> impl Iterator<Item = (&str, Pat
 
 /// Whether the value of a flag names a file, judging by the flag's name.
 pub fn is_of_file(flag: &str) -> bool {
-    ["file", "key", "certificate", "authority", "config", "manifest"].iter().any(|end| flag.ends_with(end))
+    ["file", "key", "certificate", "authority", "config", "config-defaults", "manifest"]
+        .iter()
+        .any(|end| flag.ends_with(end))
 }
 
 fn check_binary(path: &Path) -> anyhow::Result<()> {
