@@ -31,6 +31,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("revoke user", "nobody --dry-run"),
     ("rotate dismiss", "nothing"),
     ("rotate start", "ca"),
+    ("settings set", "--no-backup"),
     ("snapshot save", "saved"),
     ("token delete", "nothing"),
     ("undo", "configmap/nothing --dry-run"),

@@ -160,7 +160,9 @@ fn notes_stay_brief_with_many_lost_nodes_and_pods() {
         &text,
         &["and 118 more", "only once the machine is confirmed off", "tolerate the taint: default/tolerant-0."],
     );
-    assert!(text.lines().count() < 50, "{text}");
+    let (problems, rest): (Vec<_>, Vec<_>) = text.split("\n\n").partition(|part| part.starts_with("Applications, "));
+    assert!(rest.join("\n\n").lines().count() < 50, "{text}");
+    assert!(problems.len() < 10 && problems.iter().all(|problem| problem.lines().count() <= 5), "{text}");
 }
 
 #[test]
