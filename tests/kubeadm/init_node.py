@@ -97,7 +97,7 @@ def replace_pod_network(site: Site) -> None:
     check(not leftovers, leftovers)
     n1.switch_off()
     n1.switch_on()
-    wait_for("the plugin directory", lambda: n1.run("cp /opt/cni/bin/bridge /opt/cni/bin/add-on"))
+    wait_for("the plugin directory", lambda: n1.run("cp --verbose /opt/cni/bin/bridge /opt/cni/bin/add-on"))
     wait_for("the API", lambda: site.get("node n1"))
 
     addresses = {"type": "host-local", "subnet": site.get("node n1")["spec"]["podCIDR"]}
