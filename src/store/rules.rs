@@ -17,6 +17,7 @@
 //! writes them at every level, because the level may rise while its proposal is in flight.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -79,14 +80,16 @@ fn limit_ranges_marker(namespace: &str) -> Key {
 
 /// Namespaces share 256 markers, which are never deleted. A marker that went away with its namespace would look unchanged to a
 /// replica that has never seen it, and older members would leave it behind. All releases must agree on the hash.
-fn permissions_marker(namespace: &str) -> String {
+fn permissions_marker(namespace: &str) -> &'static str {
+    static MARKERS: LazyLock<[String; 256]> =
+        LazyLock::new(|| std::array::from_fn(|shard| format!("_rules/permissions/{shard}")));
     let shard = digest(&SHA256, namespace.as_bytes()).as_ref()[0];
-    format!("_rules/permissions/{shard}")
+    &MARKERS[usize::from(shard)]
 }
 
 /// The marker for the Roles and RoleBindings that a request relies on.
 #[doc(hidden)]
-pub struct Permissions(String);
+pub struct Permissions(&'static str);
 
 impl Permissions {
     pub fn in_namespace(namespace: &str) -> Permissions {
@@ -94,17 +97,17 @@ impl Permissions {
     }
 
     pub fn in_all_namespaces() -> Permissions {
-        Permissions(ALL_PERMISSIONS_MARKER.to_owned())
+        Permissions(ALL_PERMISSIONS_MARKER)
     }
 
     /// The revision of the last change that may have withdrawn one of them.
     pub fn revision(&self, view: &View) -> Revision {
-        view.kept(&self.0).map_or(0, Kept::modified)
+        view.kept(self.0).map_or(0, Kept::modified)
     }
 
     /// Returns a condition that fails if one of them may have been withdrawn since `view`.
     pub fn unchanged(&self, view: &View) -> Condition {
-        marker_unchanged(view, &self.0)
+        marker_unchanged(view, self.0)
     }
 }
 
