@@ -85,8 +85,6 @@ pub struct NodeSummary {
     pub name: String,
     /// The addresses of the type `InternalIP`.
     pub addresses: Vec<IpAddr>,
-    /// The node's `/etc/machine-id`.
-    pub machine_id: String,
     pub is_ready: bool,
     /// Whether the node's Lease is unexpired. This compares the node's clock with the replica's.
     pub is_alive: bool,

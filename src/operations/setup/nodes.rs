@@ -33,7 +33,6 @@ fn summarize(view: &View, node: &Value) -> Result<NodeSummary> {
     Ok(NodeSummary {
         name: name.to_owned(),
         addresses: internal.filter_map(|address| address.text_at(&["address"]).parse().ok()).collect(),
-        machine_id: node.text_at(&["status", "nodeInfo", "machineID"]).to_owned(),
         is_ready: node.list_at(&["status", "conditions"]).iter().any(is_ready),
         is_alive: lease
             .map(|lease| decode_stored(&lease.open()))
