@@ -1,5 +1,5 @@
 //! Records who uses the built-in APIs that the next or previous Kubernetes version may lack. The preflight check of an
-//! upgrade or rollback (`server::release`) reports these clients.
+//! upgrade or rollback (`operations::release`) reports these clients.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! it.
 //!
 //! The version is stored in a record, so all replicas change it at the same revision, and snapshots contain it.
-//! `server::release` performs upgrades and rollbacks.
+//! `operations::release` performs upgrades and rollbacks.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
