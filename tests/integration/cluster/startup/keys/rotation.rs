@@ -116,7 +116,10 @@ fn everything_is_rotated_twice_and_nobody_who_follows_is_refused() {
     assert_has(&n1.admin("status"), &["the certificate of the node boxed was issued by a CA that was dropped"]);
     assert_eq!(issue(dir, &n1, "node boxed").get("/api").code, 200);
     eventually(|| {
-        Some(n1.admin("status -o json")).filter(|it| !it.contains("\"cause\"")).ok_or_else(|| n1.admin("status"))
+        let mut status: serde_json::Value = serde_json::from_str(&n1.admin("status -o json")).unwrap();
+        // These nodes have no kubelets, so only the control plane can be free of problems.
+        status["applications"] = serde_json::Value::Null;
+        Some(status.to_string()).filter(|it| !it.contains("\"cause\"")).ok_or_else(|| n1.admin("status"))
     });
 
     fs::write(dir.join("first.crt"), &first_ca).unwrap();
