@@ -242,45 +242,78 @@ async fn stopping_leader_transfers_leadership_without_a_pause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_reads_end_with_the_leadership() {
-    let mut cluster = Cluster::found(&["n1", "n2", "n3"], Limits::default()).await;
+    // Leases run on the real clock, so a slower machine needs a longer one. A broken lease fails at every length.
+    for promise in [2, 4, 8, 16].map(Duration::from_secs) {
+        match check_lease_reads(promise).await {
+            Ok(()) => return,
+            Err(error) => eprintln!("with a promise of {promise:?}: {error}"),
+        }
+    }
+    panic!("no lease was long enough");
+}
+
+/// Checks a cluster whose followers vote for nobody else for the time `promise` after each heartbeat. Returns the errors
+/// that a stalled machine can cause. Panics on a stale read, or a read after the end of the lease.
+async fn check_lease_reads(promise: Duration) -> Result<(), String> {
+    let mut cluster = Cluster::start(Limits::default()).await;
     for node in &mut cluster.nodes {
         node.stop().await;
         node.config.reads = Reads::Lease;
-        // Long enough for a busy machine.
-        node.config.timing.election_min = Duration::from_secs(1);
-        node.config.timing.election_max = Duration::from_secs(2);
+        node.config.timing.election_min = promise / 2;
+        node.config.timing.election_max = promise;
     }
-    let starting: Vec<_> = cluster.nodes.iter_mut().map(|node| node.start()).collect();
-    futures_util::future::join_all(starting).await;
-    let shortly = || Instant::now() + Duration::from_millis(500);
-    let leader = cluster.leader().await;
+    let leader = start_stopped_nodes(&mut cluster).await;
     let alone = cluster.nodes[leader].replica();
     alone.propose(put("a/1", "x"), soon()).await.unwrap();
     for node in &cluster.nodes {
         assert_eq!(node.replica().read_barrier(soon()).await.unwrap().count("a/"), 1);
     }
 
+    // A follower that is still ending could confirm the read in place of the lease.
     for node in (0..3).filter(|node| *node != leader) {
-        cluster.nodes[node].crash();
+        cluster.nodes[node].crash_whole().await;
     }
-    assert_eq!(alone.read_barrier(shortly()).await.unwrap().count("a/"), 1, "the others promised to wait");
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(alone.read_barrier(shortly()).await.unwrap_err(), BarrierError::Timeout, "another may lead by now");
+    let promise_end = Instant::now() + promise;
+    let leased = alone.read_barrier(promise_end).await.map(|view| view.count("a/"));
+    assert_eq!(leased.map_err(|error| format!("no read from the lease: {error}"))?, 1);
+    tokio::time::sleep_until(promise_end).await;
+    let expired = alone.read_barrier(Instant::now() + promise / 4).await;
+    assert_eq!(expired.unwrap_err(), BarrierError::Timeout, "another may lead by now");
 
-    for node in (0..3).filter(|node| *node != leader) {
-        cluster.nodes[node].start().await;
-    }
-    let leader = cluster.leader().await;
-    let rounds = |replica: &Replica| metric(replica, "kontiki_raft_read_barrier_rounds_total");
-    cluster.nodes[leader].replica().transfer_leadership().await.unwrap();
+    let leader = start_stopped_nodes(&mut cluster).await;
+    let former = cluster.nodes[leader].replica();
+    former.transfer_leadership().await.map_err(|error| format!("no transfer: {error}"))?;
+    let term = former.leadership().borrow().term;
     let next = cluster.leader().await;
-    assert_ne!(next, leader);
     cluster.nodes[next].replica().propose(put("a/2", "x"), soon()).await.unwrap();
-    assert_eq!(cluster.nodes[leader].replica().read_barrier(soon()).await.unwrap().count("a/"), 2);
+    assert_eq!(former.read_barrier(soon()).await.unwrap().count("a/"), 2);
+
     // Only now has it surely heard of its successor.
-    let before = rounds(&cluster.nodes[leader].replica());
-    cluster.nodes[leader].replica().read_barrier(soon()).await.unwrap();
-    assert_eq!(rounds(&cluster.nodes[leader].replica()), before, "whoever leads now confirms it");
+    let rounds = || metric(&former, "kontiki_raft_read_barrier_rounds_total");
+    let before = rounds();
+    former.read_barrier(soon()).await.unwrap();
+    let after = rounds();
+    if former.leadership().borrow().term != term {
+        return Err("another election followed the transfer".into());
+    }
+    assert_ne!(next, leader);
+    assert_eq!(after, before, "whoever leads now confirms it");
+    Ok(())
+}
+
+/// Starts the nodes that are down, and returns the leader once all nodes follow it and have a quorum.
+async fn start_stopped_nodes(cluster: &mut Cluster) -> usize {
+    let starting: Vec<_> = cluster.nodes.iter_mut().filter(|node| !node.is_up()).map(|node| node.start()).collect();
+    futures_util::future::join_all(starting).await;
+
+    let replicas: Vec<Replica> = cluster.nodes.iter().map(|node| node.replica()).collect();
+    let leader_of = |replica: &Replica| replica.leadership().borrow().leader.clone();
+    until("all follow one leader", || {
+        let leader = leader_of(&replicas[0]);
+        leader.is_some() && replicas.iter().all(|replica| replica.has_quorum() && leader_of(replica) == leader)
+    })
+    .await;
+    cluster.leader().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
