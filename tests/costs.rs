@@ -31,7 +31,6 @@ const LIMITS: &[(&str, f64, f64)] = &[
 /// The difference between two runs leaves out what a scenario needs to begin and end.
 const OPERATIONS: [usize; 2] = [100, 600];
 /// The allocations for creating the pods to read vary by a few thousand, so reads need a longer run for the same precision.
-/// A lone client sends at most 2,000 requests.
 const READ_OPERATIONS: [usize; 2] = [100, 2000];
 /// Cold caches and periodic tasks only add to a count, so each run is made several times, and the lowest counts.
 const RUNS: usize = 3;

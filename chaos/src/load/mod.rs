@@ -37,6 +37,8 @@ pub use scenario::{Operation, Scenario};
 
 /// How long the deletion of an earlier namespace may take.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of operations without `--operations`. Slow scenarios have lower defaults.
+const DEFAULT_OPERATIONS: usize = 20_000;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -54,9 +56,10 @@ pub struct Args {
     scenarios: Vec<Scenario>,
     #[command(flatten)]
     size: Size,
-    /// Total number of operations. Scenarios with lists use fewer
-    #[arg(long, default_value_t = 20_000)]
-    operations: usize,
+    /// Number of operations in each scenario. Watch scenarios round it up to a multiple of --watchers. Default: 20000, but
+    /// 2000 with one client, 1000 for CRDs, 50 for lists and discovery, and 20 to 400 per watcher
+    #[arg(long)]
+    operations: Option<usize>,
     /// Process ids of the servers, to measure CPU time, memory and bytes written to disks
     #[arg(long = "pid", value_delimiter = ',')]
     pids: Vec<u32>,
@@ -104,6 +107,8 @@ impl Size {
 /// When a scenario ends.
 #[derive(Clone, Copy)]
 pub enum Length {
+    /// After a number of operations that suits the scenario.
+    Default,
     Operations(usize),
     Time(Duration),
 }
@@ -198,7 +203,10 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure_usage!(args.shape.nodes.is_none() || args.ca_key.is_some(), "--scenario cluster needs --ca-key");
     ensure_usage!(!args.shape.node_memory || !args.pids.is_empty(), "--node-memory needs --pid");
     ensure_usage!(!args.namespace.is_empty(), "--namespace must not be empty");
-    ensure_usage!(args.operations > 0, "--operations must be at least 1");
+    ensure_usage!(args.operations != Some(0), "--operations must be at least 1");
+    if args.operations.is_some() && scenarios.is_empty() {
+        eprintln!("warning: --operations doesn't apply to the scenarios memory and cluster");
+    }
     args.size.validate(&args.scenarios)?;
 
     let authority = args.ca_key.as_deref().map(Authority::read).transpose()?;
@@ -253,8 +261,9 @@ async fn run_each(target: &mut TestedCluster, scenarios: &[(Scenario, &str)], ar
     if args.output.is_text() {
         Report::print_header();
     }
+    let length = args.operations.map_or(Length::Default, Length::Operations);
     for (scenario, name) in scenarios {
-        let report = target.measure(*scenario, &args.namespace, args.size, Length::Operations(args.operations)).await?;
+        let report = target.measure(*scenario, &args.namespace, args.size, length).await?;
         report.print(name, &args.output);
     }
 

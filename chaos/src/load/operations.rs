@@ -12,13 +12,14 @@ use tokio::task::JoinSet;
 
 use super::kind::Kind;
 use super::wire::{Format, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
-use super::{Length, Operation, Report, Size, TestedCluster, resource_version};
+use super::{DEFAULT_OPERATIONS, Length, Operation, Report, Size, TestedCluster, resource_version};
 use crate::client::{Answer, Client};
 use crate::objects::{definition, definition_path, lease};
 
-/// The number of lists or discovery requests in a scenario that isn't timed. They are far slower than other operations.
+/// The default number of lists or discovery requests. They are far slower than other operations.
 const SLOW_OPERATIONS: usize = 50;
-const MAX_SINGLE_CLIENT_OPERATIONS: usize = 2_000;
+const DEFAULT_SINGLE_CLIENT_OPERATIONS: usize = 2_000;
+/// The limit on CRDs in a scenario without `--operations`.
 const MAX_DEFINITIONS: usize = 1_000;
 /// The number of objects that share a value of the label `shard`, and that the get scenarios read in turn.
 const SHARD_OBJECTS: usize = 100;
@@ -91,12 +92,12 @@ pub async fn measure(
 /// The maximum number of times that an operation is repeated.
 fn operation_limit(operation: Operation, size: Size, length: Length) -> usize {
     match (operation, length) {
-        (Operation::ApplyDefinition, Length::Time(_)) => MAX_DEFINITIONS,
-        (_, Length::Time(_)) => usize::MAX,
-        (Operation::List(..) | Operation::ListByLabel | Operation::Discover, _) => SLOW_OPERATIONS,
-        (Operation::ApplyDefinition, Length::Operations(count)) => count.min(MAX_DEFINITIONS),
-        (_, Length::Operations(count)) if size.clients == 1 => count.min(MAX_SINGLE_CLIENT_OPERATIONS),
         (_, Length::Operations(count)) => count,
+        (Operation::ApplyDefinition, _) => MAX_DEFINITIONS,
+        (_, Length::Time(_)) => usize::MAX,
+        (Operation::List(..) | Operation::ListByLabel | Operation::Discover, Length::Default) => SLOW_OPERATIONS,
+        (_, Length::Default) if size.clients == 1 => DEFAULT_SINGLE_CLIENT_OPERATIONS,
+        (_, Length::Default) => DEFAULT_OPERATIONS,
     }
 }
 
@@ -220,4 +221,26 @@ async fn prepare(
         }
     };
     try_join_all((0..PREPARING_CLIENTS).map(create)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explicit_operation_count_overrides_every_default() {
+        for (operation, clients, default) in [
+            (Operation::UpdateLease, 64, 20_000),
+            (Operation::UpdateLease, 1, 2_000),
+            (Operation::ApplyDefinition, 1, 1_000),
+            (Operation::ListByLabel, 1, 50),
+            (Operation::Discover, 64, 50),
+        ] {
+            let limit = |length| operation_limit(operation, Size { clients, objects: 1, watchers: 1 }, length);
+            assert_eq!(limit(Length::Default), default);
+            for count in [1, 20_000, 30_000] {
+                assert_eq!(limit(Length::Operations(count)), count);
+            }
+        }
+    }
 }

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::kind::Kind;
 use super::wire::{self, Events, Format};
-use super::{Length, Report, Size, TestedCluster};
+use super::{DEFAULT_OPERATIONS, Length, Report, Size, TestedCluster};
 use crate::client::Client;
 
 /// Marks the send time in an object's annotation, so that watchers can find it without decoding the event.
@@ -60,10 +60,8 @@ pub async fn measure(
     let opened = stream::iter(0..size.watchers).map(open);
     let mut watchers: Vec<Watcher> = opened.buffer_unordered(CONCURRENT_HANDSHAKES).try_collect().await?;
 
-    let (events_per_wave, min_duration) = match length {
-        Length::Operations(count) => ((count / size.watchers.max(1)).clamp(20, 400), Duration::ZERO),
-        Length::Time(min_duration) => (WAVE_EVENTS.max(size.clients), min_duration),
-    };
+    let events_per_wave = wave_size(size, length);
+    let min_duration = if let Length::Time(time) = length { time } else { Duration::ZERO };
     let before = target.usage()?;
     let began = Instant::now();
     loop {
@@ -96,6 +94,16 @@ pub async fn measure(
     }
     let times = watchers.into_iter().flat_map(|watcher| watcher.delays).collect();
     Ok(Report { times, elapsed, used, ..Report::default() })
+}
+
+/// The number of objects that a wave creates. Only a timed scenario has several waves.
+fn wave_size(size: Size, length: Length) -> usize {
+    let watchers = size.watchers.max(1);
+    match length {
+        Length::Default => (DEFAULT_OPERATIONS / watchers).clamp(20, 400),
+        Length::Operations(count) => count.div_ceil(watchers),
+        Length::Time(_) => WAVE_EVENTS.max(size.clients),
+    }
 }
 
 impl Watcher {
@@ -150,4 +158,16 @@ fn number_after(event: &[u8], marker: &str) -> Option<u64> {
     let start = event.windows(marker.len()).position(|window| window == marker.as_bytes())? + marker.len();
     let digits = event[start..].split(|byte| !byte.is_ascii_digit()).next()?;
     str::from_utf8(digits).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explicit_operation_count_is_divided_among_the_watchers() {
+        let events = |watchers, length| wave_size(Size { clients: 1, objects: 1, watchers }, length);
+        assert_eq!([1, 500, 5_000].map(|watchers| events(watchers, Length::Default)), [400, 40, 20]);
+        assert_eq!([1, 500, 5_000].map(|watchers| events(watchers, Length::Operations(1_001))), [1_001, 3, 1]);
+    }
 }
