@@ -1,4 +1,4 @@
-//! Runs one target with libFuzzer: `tests/fuzz/run TARGET`.
+//! Runs one target with libFuzzer: `tests/fuzz/run TARGET`. If `LIST_TARGETS` is set, it only prints the target names.
 #![no_main]
 
 use std::path::Path;
@@ -27,7 +27,17 @@ fn sow() {
     }
 }
 
-libfuzzer_sys::fuzz_target!(init: sow(), |bytes: &[u8]| (TARGET.run)(bytes));
+fn list_or_sow() {
+    if std::env::var_os("LIST_TARGETS").is_some() {
+        for target in TARGETS {
+            println!("{}", target.name);
+        }
+        std::process::exit(0);
+    }
+    sow();
+}
+
+libfuzzer_sys::fuzz_target!(init: list_or_sow(), |bytes: &[u8]| (TARGET.run)(bytes));
 
 fn mutate_bytes(mut bytes: Vec<u8>, _: &mut StdRng) -> Vec<u8> {
     let size = bytes.len();
