@@ -137,9 +137,10 @@ fn is_same_problem(first: &Finding, second: &Finding) -> bool {
         && (first.message == second.message || first.message.match_indices(&first.member).any(differs_only_here))
 }
 
-/// A member's connection error, without the address and the OS error number.
+/// A member's connection error, without its name, its address and the OS error number.
 fn connection_error(member: &Member) -> &str {
     let error = member.error.as_deref().unwrap_or_default();
+    let error = error.strip_prefix(&format!("{} doesn't answer: ", member.name)).unwrap_or(error);
     let error = error.strip_prefix(&format!("{}: ", member.address)).unwrap_or(error);
     let is_error_number = |text: &str| text.trim_end_matches(')').parse::<u32>().is_ok();
     error.rsplit_once(" (os error ").filter(|(_, rest)| is_error_number(rest)).map_or(error, |(text, _)| text)
@@ -280,6 +281,7 @@ mod tests {
             ("w1:7100: Connection refused (os error 111)", true, "Start or restart w1"),
             ("w1 doesn't answer: no answer in time", true, "slow or congested"),
             ("timed out connecting to w1:7100", true, "slow or congested"),
+            ("w1 doesn't answer: w1:7100: Connection refused", true, "unreachable from n1: Connection refused"),
             (alert, true, "lost its data. Follow \"Replace a witness\""),
             (alert, false, "Repeat `kontiki witness add`"),
         ] {

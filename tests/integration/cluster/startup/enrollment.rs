@@ -8,7 +8,7 @@ use kontiki_replica::witness::enrollment::WaitingWitness;
 use serde_json::Value;
 
 use super::machine::{Machine, machines};
-use super::witness::{scrape, write};
+use super::witness::{TOLERANT, scrape, wait_for_status, write};
 use crate::support::{assert_has, wait_until};
 
 const ENROLL: &str = "--witness-enroll --witness-disk-budget 256Mi";
@@ -111,6 +111,30 @@ fn enrolled_witness_is_replaced_only_on_request() {
     n3.kill();
     n3.spawn(ENROLL);
     wait_for_state(&n3, "removed");
+}
+
+#[test]
+fn enrolled_witness_that_was_wiped_gets_a_remedy_that_works() {
+    for (flags, role) in [("", "Follower (witness)"), ("--witness-sleep", "Asleep (witness)")] {
+        let dir = tempfile::tempdir().unwrap();
+        let [mut n1, n2, mut n3] = site(dir.path());
+        let token = start_waiting(&mut n3, flags);
+        n1.admin(&add(&n3, &token));
+        wait_for_status(&n1, role);
+
+        n3.lose_disk();
+        start_waiting(&mut n3, flags);
+        let status = wait_for_status(&n1, "n3 seems to have lost its data. Follow \"Replace a witness\"");
+        assert_has(&status, &["tolerates no further failure"]);
+
+        // The remedy begins with `witness delete` and `witness create`, which do the same through systemd.
+        n3.lose_disk();
+        let token = start_waiting(&mut n3, flags);
+        n1.admin(&format!("{} --replace", add(&n3, &token)));
+        wait_for_status(&n1, TOLERANT);
+        n1.kill();
+        write(&n2, "after-the-failover", "");
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::support::client::plain;
 use crate::support::{Answer, assert_has, eventually, free_port, wait_until};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-const TOLERANT: &str = "tolerates the failure of 1 more member (healthy voters: 3 of 3).";
+pub(super) const TOLERANT: &str = "tolerates the failure of 1 more member (healthy voters: 3 of 3).";
 
 /// The replicas n1 and n2, and the witness n3.
 fn site(dir: &Path, witness_flags: &str) -> [Machine; 3] {
@@ -39,7 +39,7 @@ pub(super) fn write(replica: &Machine, name: &str, text: &str) {
     });
 }
 
-fn wait_for_status(replica: &Machine, text: &str) -> String {
+pub(super) fn wait_for_status(replica: &Machine, text: &str) -> String {
     eventually(|| {
         let status = replica.admin("status");
         if status.contains(text) { Ok(status) } else { Err(format!("no {text:?} in {status}")) }
