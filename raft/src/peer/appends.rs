@@ -386,7 +386,8 @@ pub(super) fn adapt_for(id: NodeId, local: &Local, append: &mut Append) -> Resul
     Ok(())
 }
 
-/// Shortens an append to `max_bytes` or to one entry, and returns the remainder.
+/// Shortens an append to `max_bytes` or to one entry, and returns the remainder. A small remainder isn't split off,
+/// because it can cost a round trip. After a failover, the new leader's first entries are such a remainder.
 ///
 /// Entries up to `skipped` become an empty append, which only a member that has skipped them accepts. It is a message of
 /// its own, because the next one may be abandoned for another skip.
@@ -401,7 +402,11 @@ fn split_off(append: &mut Append, skipped: Option<LogId>, max_bytes: usize) -> O
             bytes += entry_size(entry);
             bytes > max_bytes
         });
-        first_excess?.max(1)
+        let kept = first_excess?.max(1);
+        if append.entries[kept..].iter().map(entry_size).sum::<usize>() <= max_bytes / 4 {
+            return None;
+        }
+        kept
     };
     let entries = Some(append.entries.split_off(kept)).filter(|entries| !entries.is_empty())?;
     Some(Append { vote: append.vote, prev_log_id: append.last_log_id(), entries, leader_commit: append.leader_commit })
@@ -440,6 +445,12 @@ mod tests {
         let expected = [(10, vec![11, 12]), (12, vec![13]), (13, vec![14]), (14, vec![15])];
         assert_eq!(parts(&[400, 400, 400, 5000, 5000], None), expected);
         assert_eq!(parts(&[], None), [(10, vec![])]);
+    }
+
+    #[test]
+    fn small_remainder_is_not_split_off() {
+        assert_eq!(parts(&[5000, 1, 10], None), [(10, vec![11, 12, 13])]);
+        assert_eq!(parts(&[5000, 1, 300], None), [(10, vec![11]), (11, vec![12, 13])]);
     }
 
     #[test]
