@@ -242,19 +242,8 @@ async fn stopping_leader_transfers_leadership_without_a_pause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_reads_end_with_the_leadership() {
-    // Leases run on the real clock, so a slower machine needs a longer one. A broken lease fails at every length.
-    for promise in [2, 4, 8, 16].map(Duration::from_secs) {
-        match check_lease_reads(promise).await {
-            Ok(()) => return,
-            Err(error) => eprintln!("with a promise of {promise:?}: {error}"),
-        }
-    }
-    panic!("no lease was long enough");
-}
-
-/// Checks a cluster whose followers vote for nobody else for the time `promise` after each heartbeat. Returns the errors
-/// that a stalled machine can cause. Panics on a stale read, or a read after the end of the lease.
-async fn check_lease_reads(promise: Duration) -> Result<(), String> {
+    // Followers vote for nobody else for this long after a heartbeat. It outlasts the stalls of a busy machine.
+    let promise = Duration::from_secs(6);
     let mut cluster = Cluster::start(Limits::default()).await;
     for node in &mut cluster.nodes {
         node.stop().await;
@@ -274,17 +263,16 @@ async fn check_lease_reads(promise: Duration) -> Result<(), String> {
         cluster.nodes[node].crash_whole().await;
     }
     let promise_end = Instant::now() + promise;
-    let leased = alone.read_barrier(promise_end).await.map(|view| view.count("a/"));
-    assert_eq!(leased.map_err(|error| format!("no read from the lease: {error}"))?, 1);
+    assert_eq!(alone.read_barrier(promise_end).await.unwrap().count("a/"), 1, "the others promised to wait");
     tokio::time::sleep_until(promise_end).await;
     let expired = alone.read_barrier(Instant::now() + promise / 4).await;
     assert_eq!(expired.unwrap_err(), BarrierError::Timeout, "another may lead by now");
 
     let leader = start_stopped_nodes(&mut cluster).await;
     let former = cluster.nodes[leader].replica();
-    former.transfer_leadership().await.map_err(|error| format!("no transfer: {error}"))?;
-    let term = former.leadership().borrow().term;
+    former.transfer_leadership().await.unwrap();
     let next = cluster.leader().await;
+    assert_ne!(next, leader);
     cluster.nodes[next].replica().propose(put("a/2", "x"), soon()).await.unwrap();
     assert_eq!(former.read_barrier(soon()).await.unwrap().count("a/"), 2);
 
@@ -292,13 +280,7 @@ async fn check_lease_reads(promise: Duration) -> Result<(), String> {
     let rounds = || metric(&former, "kontiki_raft_read_barrier_rounds_total");
     let before = rounds();
     former.read_barrier(soon()).await.unwrap();
-    let after = rounds();
-    if former.leadership().borrow().term != term {
-        return Err("another election followed the transfer".into());
-    }
-    assert_ne!(next, leader);
-    assert_eq!(after, before, "whoever leads now confirms it");
-    Ok(())
+    assert_eq!(rounds(), before, "whoever leads now confirms it");
 }
 
 /// Starts the nodes that are down, and returns the leader once all nodes follow it and have a quorum.
