@@ -63,14 +63,15 @@ release_dir() {
   echo "$KONTIKI_CACHE/release-$commit"
 }
 
+# unpack_release COMMIT DIRECTORY: replaces the directory with the sources of an earlier release.
+unpack_release() { rm -rf "$2" && mkdir -p "$2" && git archive "$1" | tar -x -C "$2"; }
+
 # in_release COMMIT COMMAND…: runs a command in the sources of an earlier release, with the settings of the quick build.
 # Source deploy/env.sh first.
 in_release() (
   set -e
   source=$(release_dir "$1")/source
-  rm -rf "$source"
-  mkdir -p "$source"
-  git archive "$1" | tar -x -C "$source"
+  unpack_release "$1" "$source"
   rocksdb() { grep -A1 '^name = "librocksdb-sys"' "$1/Cargo.lock"; }
   # The crate then compiles the RocksDB of that release.
   [ "$(rocksdb .)" = "$(rocksdb "$source")" ] || unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
@@ -85,3 +86,24 @@ in_release() (
 
 # build_into FILE PROFILE: builds the server in the current directory, and moves it there.
 build_into() { cargo build --locked --profile "$2" --bin kontiki && mv "$CARGO_TARGET_DIR/${2/dev/debug}/kontiki" "$1"; }
+
+# is_baseline COMMIT: whether the binary $BASELINE reports that commit.
+is_baseline() { [[ -n ${BASELINE:-} && $("$BASELINE" version) == *" commit $1"* ]]; }
+
+# release_binary COMMIT dev|release: prints the path of an earlier release's server. Unless that is $BASELINE, it is built once with this profile.
+release_binary() (
+  set -e
+  if is_baseline "$1"; then
+    realpath "$BASELINE"
+    exit
+  fi
+
+  binary=$(release_dir "$1")/kontiki
+  [ "$2" = dev ] || binary+=-$2
+  if [ ! -x "$binary" ]; then
+    # shellcheck source=/dev/null
+    . deploy/env.sh
+    KONTIKI_COMMIT=$1 in_release "$1" build_into "$binary" "$2" >&2
+  fi
+  echo "$binary"
+)

@@ -73,6 +73,16 @@ class ReleaseCheck(Scratch):
         self.expect(f"{BUILD} && {CHECK}", 0)
         self.expect("echo >>bin/kontiki && tests/release-check --status bin", 3, "0 of 2 jobs passed")
 
+    def test_baseline_replaces_only_the_build_of_its_own_release(self):
+        script = '. tests/lib.sh; in_release() { echo "builds $4"; }; BASELINE=bin/kontiki; release_binary $(git rev-parse --short HEAD)'
+        self.expect(f"{script} dev", 0, r"^\S+/bin/kontiki\n$")
+        self.expect(f"{COMMIT}; {script} release", 0, r"/kontiki-release\nbuilds release")
+        self.expect(". tests/lib.sh; in_release() { false; }; old=$(release_binary HEAD dev)", 1)
+
+    def test_skipped_long_test_does_not_pass(self):
+        job = "build() { :; }; run_tests() { echo no tool >>$KONTIKI_SKIPPED; }; job_long-tests"
+        self.expect(f"SEEDS_JOB='{job}' {CHECK} seeds", 3, "not run: no tool")
+
 
 class Slowdown(Scratch):
     def command(self, *costs):
