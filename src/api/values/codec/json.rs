@@ -105,7 +105,7 @@ pub(super) fn text_of(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Returns the number of bytes before the next quote, backslash or control character. Scans eight bytes at a time.
 #[inline(always)]
-fn plain_length(bytes: &[u8]) -> usize {
+pub(super) fn plain_length(bytes: &[u8]) -> usize {
     const ONE_PER_BYTE: u64 = 0x0101_0101_0101_0101;
     // Sets the highest bit of each byte that is less than `limit`. Bytes after the first match may be false positives.
     let less = |word: u64, limit: u8| word.wrapping_sub(ONE_PER_BYTE * u64::from(limit)) & !word & (ONE_PER_BYTE << 7);

@@ -1,12 +1,11 @@
 //! Encodes objects as JSON.
 
-use std::io;
+use std::io::Write;
 
-use serde::Serialize;
-use serde_json::ser::{CompactFormatter, Formatter, Serializer};
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 use super::bounds::{MAX_INDENTED_BYTES, TooDeep, deeper};
+use super::json::plain_length;
 
 /// Encodes an object as compact JSON with an empty `metadata.resourceVersion`. The returned offset is where the digits
 /// of the revision are inserted. Metadata is added if the object has none.
@@ -143,56 +142,55 @@ fn write_member(out: &mut Vec<u8>, name: &str, value: &Value, depth: usize) -> R
 
 /// Writes a value that is nested in a container at `depth`.
 fn write(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<(), TooDeep> {
-    // Serializing a Value into memory has no other error.
-    value.serialize(&mut Serializer::with_formatter(out, DepthLimitedFormatter { depth })).map_err(|_| TooDeep)
-}
-
-/// Formats compact JSON and enforces the maximum depth.
-struct DepthLimitedFormatter {
-    depth: usize,
-}
-
-impl DepthLimitedFormatter {
-    fn enter(&mut self) -> io::Result<()> {
-        self.depth = deeper(self.depth).map_err(io::Error::other)?;
-        Ok(())
-    }
-}
-
-impl Formatter for DepthLimitedFormatter {
-    fn begin_array<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.enter()?;
-        writer.write_all(b"[")
-    }
-
-    fn end_array<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.depth -= 1;
-        writer.write_all(b"]")
-    }
-
-    fn begin_object<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.enter()?;
-        writer.write_all(b"{")
-    }
-
-    fn end_object<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.depth -= 1;
-        writer.write_all(b"}")
-    }
-
-    /// Writes an exponent only below 1e-6 and from 1e21 on, like Go's encoder. Go's decoder refuses numbers with an
-    /// exponent in integer fields, so clients could not read the object.
-    fn write_f64<W: ?Sized + io::Write>(&mut self, writer: &mut W, value: f64) -> io::Result<()> {
-        if value == 0.0 || (1e-6..1e21).contains(&value.abs()) {
-            write!(writer, "{value}")
-        } else {
-            CompactFormatter.write_f64(writer, value)
+    match value {
+        Value::Null => out.extend_from_slice(b"null"),
+        Value::Bool(true) => out.extend_from_slice(b"true"),
+        Value::Bool(false) => out.extend_from_slice(b"false"),
+        Value::Number(number) => write_number(out, number),
+        Value::String(text) => write_string(out, text),
+        Value::Array(items) => {
+            let depth = deeper(depth)?;
+            out.push(b'[');
+            for (index, item) in items.iter().enumerate() {
+                if index > 0 {
+                    out.push(b',');
+                }
+                write(out, item, depth)?;
+            }
+            out.push(b']');
+        }
+        Value::Object(members) => {
+            let depth = deeper(depth)?;
+            out.push(b'{');
+            for (name, member) in members {
+                write_member(out, name, member, depth)?;
+            }
+            out.push(b'}');
         }
     }
+    Ok(())
 }
 
-fn write_string(out: &mut Vec<u8>, value: &str) {
-    let _ = serde_json::to_writer(out, value);
+/// Writes an exponent only below 1e-6 and from 1e21 on, like Go's encoder. Go's decoder refuses numbers with an
+/// exponent in integer fields, so clients could not read the object.
+fn write_number(out: &mut Vec<u8>, number: &Number) {
+    // Writing to memory can't fail.
+    let _ = match number.as_f64().filter(|_| number.is_f64()) {
+        Some(float) if float == 0.0 || (1e-6..1e21).contains(&float.abs()) => write!(out, "{float}"),
+        _ => serde_json::to_writer(out, number).map_err(std::io::Error::from),
+    };
+}
+
+fn write_string(out: &mut Vec<u8>, text: &str) {
+    let needs_escapes = plain_length(text.as_bytes()) < text.len();
+    if needs_escapes {
+        let _ = serde_json::to_writer(out, text);
+        return;
+    }
+
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
 }
 
 #[cfg(test)]
@@ -265,5 +263,17 @@ mod tests {
         assert!(json.len().max(yaml.len()) < MAX_INDENTED_BYTES + (1 << 20));
         assert!(serde_json::from_slice::<Value>(&json).unwrap() == value);
         assert!(from_yaml(&yaml).unwrap().value == value);
+    }
+
+    #[test]
+    fn values_without_floats_are_written_like_serde_json() {
+        for character in '\0'..='\u{100}' {
+            for position in 0..18 {
+                let text = format!("{}{character}{{", "a".repeat(position));
+                let mut value = json!({"list": [null, true, false, i64::MIN, u64::MAX, [], {}, ""]});
+                value[text.as_str()] = text.as_str().into();
+                assert_eq!(to_go_json(&value), Ok(escape_html(value.to_string())));
+            }
+        }
     }
 }
