@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value};
 
-use super::set::{Branch, Set};
+use super::set::{self, Branch, Set};
 use super::shape::{Form, Shape};
 use kontiki_values::schema::Node;
 
@@ -19,9 +19,7 @@ pub struct Comparison {
 
 /// Compares two objects.
 pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Comparison {
-    let mut changes = Changes::default();
-    walk(Shape::Typed(node), Some(old), Some(new), &mut changes);
-    let Changes { added, removed, modified } = changes;
+    let Changes { added, removed, modified } = walk(Shape::Typed(node), Some(old), Some(new));
     Comparison { added: added.into_set(), removed: removed.into_set(), modified: modified.into_set() }
 }
 
@@ -53,58 +51,67 @@ impl Changes {
     }
 }
 
-/// Records the differences between two values in `out`. `None` means that the value is absent on that side.
-fn walk(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Changes) {
-    let mut compared_as_whole = false;
-    let before = old.map(|old| shape.form(Some(old)));
-    let after = new.map(|new| shape.form(Some(new)));
-    // If the form has changed, say from a map to a list, compare in both forms to visit the children of both values.
-    if let Some(form) = before.filter(|form| after.is_none_or(|after| after != *form)) {
-        compared_as_whole = compare_as(form, shape, old, new, out);
-    }
-    if let Some(form) = after {
-        compared_as_whole = compare_as(form, shape, old, new, out);
-    }
+/// Returns the differences between two values. `None` means that the value is absent on that side.
+fn walk(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>) -> Changes {
+    let mut changes = Changes::default();
     match (old, new) {
-        _ if compared_as_whole => {}
-        (None, _) => out.added.mark(),
-        (_, None) => out.removed.mark(),
-        _ => {}
+        (None, None) => {}
+        (None, Some(new)) => changes.added = all_fields(shape, new).into(),
+        (Some(old), None) => changes.removed = all_fields(shape, old).into(),
+        (Some(old), Some(new)) => {
+            let before = shape.form(Some(old));
+            let after = shape.form(Some(new));
+            // If the form has changed, say from a map to a list, compare in both forms to visit the children of both values.
+            if before != after {
+                compare_as(before, shape, old, new, &mut changes);
+            }
+            compare_as(after, shape, old, new, &mut changes);
+        }
     }
+    changes
 }
 
-/// Compares two values as the given form. Returns whether they were compared as a whole.
-fn compare_as(form: Form, shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Changes) -> bool {
+/// Returns the node whose members are a value and all its descendants.
+fn all_fields(shape: Shape<'_>, value: &Value) -> Set {
+    let mut node = Set::new();
+    match value {
+        Value::Object(members) if shape.form(Some(value)) == Form::Map => {
+            for (name, member) in members {
+                // Scalars are leaves in every schema, which saves the lookup.
+                let is_container = member.is_object() || member.is_array();
+                let below = if is_container { all_fields(shape.member_shape(name), member) } else { Set::new() };
+                node.insert(set::field(name), Value::Object(below));
+            }
+        }
+        Value::Array(items) if shape.form(Some(value)) == Form::List => {
+            for item in items {
+                // Duplicate elements are owned as a whole.
+                node.entry(shape.element(item))
+                    .and_modify(|duplicate| *duplicate = Value::Object(Set::new()))
+                    .or_insert_with(|| Value::Object(all_fields(shape.item(), item)));
+            }
+        }
+        _ => {}
+    }
+    set::mark(&mut node);
+    node
+}
+
+/// Compares two values as the given form. Values without children in that form are compared as a whole.
+fn compare_as(form: Form, shape: Shape<'_>, old: &Value, new: &Value, out: &mut Changes) {
+    let has_members = |value: &Value| value.as_object().is_some_and(|map| !map.is_empty());
     match form {
-        Form::List => {
-            let before = elements(old);
-            let after = elements(new);
-            if !before.is_empty() || !after.is_empty() {
-                compare_lists(shape, before, after, out);
-                return false;
-            }
+        Form::List if !elements(old).is_empty() || !elements(new).is_empty() => {
+            compare_lists(shape, elements(old), elements(new), out);
         }
-        Form::Map => {
-            let before = old.and_then(Value::as_object);
-            let after = new.and_then(Value::as_object);
-            if before.is_some_and(|map| !map.is_empty()) || after.is_some_and(|map| !map.is_empty()) {
-                compare_maps(shape, before, after, out);
-                return false;
-            }
-        }
-        Form::Scalar | Form::AtomicList | Form::AtomicMap => {}
-    }
-    match (old, new) {
-        (None, _) => out.added.mark(),
-        (_, None) => out.removed.mark(),
-        (Some(old), Some(new)) if old != new => out.modified.mark(),
+        Form::Map if has_members(old) || has_members(new) => compare_maps(shape, old.as_object(), new.as_object(), out),
+        _ if old != new => out.modified.mark(),
         _ => {}
     }
-    true
 }
 
-fn elements(list: Option<&Value>) -> &[Value] {
-    list.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+fn elements(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 fn compare_maps(
@@ -121,9 +128,7 @@ fn compare_maps(
         {
             return;
         }
-        let mut below = Changes::default();
-        walk(shape.member_shape(name), old, new, &mut below);
-        out.attach(|| super::set::field(name), below);
+        out.attach(|| set::field(name), walk(shape.member_shape(name), old, new));
     };
 
     // Both maps are sorted by name.
@@ -151,9 +156,7 @@ fn compare_lists(shape: Shape<'_>, old: &[Value], new: &[Value], out: &mut Chang
     }
     let item = shape.item();
     let compare_item = |element: String, old: Option<&Value>, new: Option<&Value>, out: &mut Changes| {
-        let mut below = Changes::default();
-        walk(item, old, new, &mut below);
-        out.attach(|| element, below);
+        out.attach(|| element, walk(item, old, new));
     };
 
     // If all elements are unique and in the same positions, path elements are only computed for changed ones.
@@ -231,4 +234,21 @@ fn may_have_duplicates(shape: Shape<'_>, list: &[Value]) -> bool {
     const MAX_CHECKED_ELEMENTS: usize = 32;
     let repeats_earlier = |index: usize| list[..index].iter().any(|other| shape.same_identity(other, &list[index]));
     list.len() > MAX_CHECKED_ELEMENTS || (1..list.len()).any(repeats_earlier)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn added_and_removed_values_include_their_descendants() {
+        let node = kontiki_values::schema::builtin().type_named("core/v1", "Container").expect("a built-in type");
+        let container = json!({"args": ["a"], "env": [{"name": "a"}, {"name": "b"}, {"name": "a"}], "resources": {}});
+        let env = json!({".": {}, r#"k:{"name":"a"}"#: {}, r#"k:{"name":"b"}"#: {".": {}, "f:name": {}}});
+        let expected = json!({"f:args": {}, "f:env": env, "f:resources": {}});
+        assert_eq!(Value::Object(compare(node, &json!({}), &container).added), expected);
+        assert_eq!(Value::Object(compare(node, &container, &json!({})).removed), expected);
+    }
 }

@@ -93,6 +93,10 @@ pub fn of(object: &Value) -> &[Value] {
 
 /// Keeps only the last entry with each ID. Duplicates come from clients and from writes to the scale subresource.
 pub fn distinct(mut entries: Vec<Value>) -> Vec<Value> {
+    if entries.len() < 2 {
+        return entries;
+    }
+
     let mut seen = HashSet::with_capacity(entries.len());
     // The flags are in reverse order, so `pop` yields them in the order of the entries.
     let mut is_last: Vec<bool> = entries.iter().rev().map(|entry| seen.insert(id(entry))).collect();

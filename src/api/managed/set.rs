@@ -189,9 +189,10 @@ pub fn json(value: &Value) -> String {
 
 /// Appends the result of [`json`] to `out`.
 pub fn write_json(out: &mut String, value: &Value) {
+    let is_plain = |byte: u8| byte >= b' ' && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&');
     match value {
         // Fast path for strings that need no escaping.
-        Value::String(text) if text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./: ".contains(&b)) => {
+        Value::String(text) if text.bytes().all(is_plain) => {
             out.push('"');
             out.push_str(text);
             out.push('"');
@@ -203,6 +204,12 @@ pub fn write_json(out: &mut String, value: &Value) {
 /// A node of a set under construction. `None` means that it has no members, since an empty map encodes a member.
 #[derive(Debug, Default)]
 pub struct Branch(Option<Set>);
+
+impl From<Set> for Branch {
+    fn from(node: Set) -> Branch {
+        Branch(Some(node))
+    }
+}
 
 impl Branch {
     /// Makes this node a member.

@@ -129,26 +129,20 @@ impl<'s> Shape<'s> {
     /// Returns the path element of an item in an associative list. An item without keys is identified by its value, as
     /// in a set. It may have been written with another schema.
     pub fn element(self, item: &Value) -> String {
-        let mut keys: Vec<(&str, &Value)> = match (self, item) {
+        let by_keys = match (self, item) {
             (Shape::Typed(node), Value::Object(map)) => {
-                node.keys().filter_map(|(key, default)| Some((key, map.get(key).or(default)?))).collect()
+                let keys = node.keys().filter_map(|(key, default)| Some((key, map.get(key).or(default)?)));
+                if node.def().keys.is_sorted() {
+                    key_element(keys)
+                } else {
+                    let mut keys: Vec<(&str, &Value)> = keys.collect();
+                    keys.sort_unstable_by_key(|(key, _)| *key);
+                    key_element(keys)
+                }
             }
-            _ => Vec::new(),
+            _ => None,
         };
-        if keys.is_empty() {
-            return format!("v:{}", set::json(item));
-        }
-
-        keys.sort_unstable_by_key(|(key, _)| *key);
-        let mut out = String::from("k:{");
-        for (index, (key, value)) in keys.iter().enumerate() {
-            out.push_str(if index > 0 { ",\"" } else { "\"" });
-            out.push_str(key);
-            out.push_str("\":");
-            set::write_json(&mut out, value);
-        }
-        out.push('}');
-        out
+        by_keys.unwrap_or_else(|| format!("v:{}", set::json(item)))
     }
 
     /// Whether two elements have the same keys, or are equal in a set. Doesn't format path elements.
@@ -163,6 +157,20 @@ impl<'s> Shape<'s> {
             _ => a == b,
         }
     }
+}
+
+/// Returns the path element for a list item's keys, which are sorted by name. Returns `None` if there are no keys.
+fn key_element<'k>(keys: impl IntoIterator<Item = (&'k str, &'k Value)>) -> Option<String> {
+    const TYPICAL_BYTES: usize = 48;
+    let mut element = String::with_capacity(TYPICAL_BYTES);
+    for (key, value) in keys {
+        let opening = if element.is_empty() { "k:{\"" } else { ",\"" };
+        element.push_str(opening);
+        element.push_str(key);
+        element.push_str("\":");
+        set::write_json(&mut element, value);
+    }
+    (!element.is_empty()).then(|| element + "}")
 }
 
 /// Returns the form of a value that has no schema.
