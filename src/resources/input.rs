@@ -202,6 +202,10 @@ pub fn forget_system_fields(object: &mut Value) {
 /// Removes duplicate owner references, with a warning. `is_after_admission` changes only the wording of the warning.
 pub fn single_owners(object: &mut Value, is_after_admission: bool, warnings: &mut Vec<String>) {
     let Some(Value::Array(owners)) = object.at_mut(&["metadata", "ownerReferences"]) else { return };
+    if owners.len() < 2 {
+        return;
+    }
+
     let mut duplicate_uids = Vec::new();
     let mut seen = HashSet::with_capacity(owners.len());
     owners.retain(|owner| {

@@ -374,6 +374,14 @@ pub fn canonical(text: &str) -> Result<Cow<'_, str>, ParseError> {
     if keeps_original_text {
         return Ok(Cow::Borrowed(text));
     }
+
+    // Most amounts of memory, such as `128Mi`, are canonical because no larger suffix fits.
+    let is_bare_integer = parts.whole.len() + parts.suffix.len() == text.len();
+    let is_narrow_binary = matches!(scale, Scale::Two(_)) && parts.is_narrow(&scale);
+    if is_bare_integer && is_narrow_binary && parts.whole.parse::<i64>().is_ok_and(|n| n % 1024 != 0) {
+        return Ok(Cow::Borrowed(text));
+    }
+
     let canonical = Quantity::parse(text)?.to_string();
     Ok(if canonical == text { Cow::Borrowed(text) } else { Cow::Owned(canonical) })
 }
@@ -477,6 +485,17 @@ mod tests {
         #[test]
         fn parser_never_panics(text in "[-+0-9.eEinumkKMGTPx]{0,12}") {
             prop_assert_eq!(Quantity::parse(&text).is_ok(), canonical(&text).is_ok());
+        }
+    }
+
+    #[test]
+    fn binary_multiples_of_eight_are_canonical_as_printed() {
+        for number in ["0", "8", "08", "+8", "-8", "8.", "128", "1000", "1024", "1536", "2048"] {
+            for suffix in &BINARY_SUFFIXES[1..] {
+                let text = format!("{number}{suffix}");
+                let printed = Quantity::parse(&text).map(|amount| amount.to_string());
+                assert_eq!(canonical(&text).map(Cow::into_owned), printed, "{text}");
+            }
         }
     }
 }

@@ -233,10 +233,10 @@ fn check_host_port_conflicts(containers: &[Value], path: &Path<'_>, errors: &mut
         let ports_path = container_path.child("ports");
         for (j, port) in container.list_at(&["ports"]).iter().enumerate() {
             let number = port.int_at(&["hostPort"]).unwrap_or_default();
-            let key = format!("{}/{}/{number}", port.text_at(&["protocol"]), port.text_at(&["hostIP"]));
             if number == 0 {
                 continue;
             }
+            let key = format!("{}/{}/{number}", port.text_at(&["protocol"]), port.text_at(&["hostIP"]));
             if taken.contains(&key) {
                 let port_path = ports_path.index(j);
                 errors.duplicate(&port_path.child("hostPort"), key.as_str());

@@ -218,8 +218,9 @@ impl Kind for Pod {
 }
 
 fn annotated_profile(pod: &Value, container: &Value) -> Option<Value> {
+    let annotations = pod.at(&["metadata", "annotations"])?;
     let key = format!("{APP_ARMOR}{}", container.text_at(&["name"]));
-    pod.at(&["metadata", "annotations", &key]).and_then(Value::as_str).and_then(app_armor_field)
+    annotations.get(key.as_str()).and_then(Value::as_str).and_then(app_armor_field)
 }
 
 /// Copies AppArmor profiles from annotations to the containers' `appArmorProfile`, unless it is set or the pod has the

@@ -190,6 +190,31 @@ pub fn asks_as_a_whole(spec: &Value) -> bool {
     any("requests") || any("limits")
 }
 
+/// The requests or limits that determine the QoS class. Only positive amounts count.
+#[derive(Default, PartialEq)]
+struct QosAmounts {
+    cpu: Option<Quantity>,
+    memory: Option<Quantity>,
+}
+
+impl QosAmounts {
+    fn of(owner: &Value, list: &str) -> QosAmounts {
+        let listed = owner.at(&["resources", list]);
+        let positive = |name: &str| quantity(listed?.get(name)?).filter(|amount| amount.signum() > 0);
+        QosAmounts { cpu: positive("cpu"), memory: positive("memory") }
+    }
+
+    fn include(&mut self, more: QosAmounts) {
+        let sum = |a: Option<Quantity>, b: Option<Quantity>| a.into_iter().chain(b).reduce(|a, b| a + b);
+        self.cpu = sum(self.cpu, more.cpu);
+        self.memory = sum(self.memory, more.memory);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.cpu.is_none() && self.memory.is_none()
+    }
+}
+
 /// Computes `status.qosClass`.
 pub fn qos_class(spec: &Value) -> &'static str {
     qos_class_with(spec, Gates::DEFAULT)
@@ -197,20 +222,14 @@ pub fn qos_class(spec: &Value) -> &'static str {
 
 #[doc(hidden)]
 pub fn qos_class_with(spec: &Value, gates: Gates) -> &'static str {
-    let mut requests = Amounts::new();
-    let mut limits = Amounts::new();
+    let mut requests = QosAmounts::default();
+    let mut limits = QosAmounts::default();
     let mut guaranteed = true;
     let mut count = |owner: &Value| {
-        let counted = |list: &str| {
-            let mut found = amounts(owner, list);
-            found.retain(|name, amount| matches!(name.as_str(), "cpu" | "memory") && amount.signum() > 0);
-            found
-        };
-        let limited = counted("limits");
-        let limits_cpu_and_memory = limited.len() == 2;
-        guaranteed &= limits_cpu_and_memory;
-        add(&mut requests, &counted("requests"));
-        add(&mut limits, &limited);
+        let limited = QosAmounts::of(owner, "limits");
+        guaranteed &= limited.cpu.is_some() && limited.memory.is_some();
+        requests.include(QosAmounts::of(owner, "requests"));
+        limits.include(limited);
     };
     // Without the fix, even empty pod-level resources hide those of the containers.
     let is_pod_level = if gates.is_on(Gate::PodLevelResourcesFixKubeletQOSClass) {

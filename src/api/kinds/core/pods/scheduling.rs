@@ -286,6 +286,10 @@ pub fn check_label_key_count(spec: &Value, path: &Path<'_>, errors: &mut Errors)
 /// Merges `matchLabelKeys` and `mismatchLabelKeys` into the label selectors on creation, with the values of the pod's
 /// labels.
 pub fn merge_label_keys(pod: &mut Value, gates: Gates) {
+    if pod.at(&["spec", "affinity"]).is_none() && pod.at(&["spec", "topologySpreadConstraints"]).is_none() {
+        return;
+    }
+
     let labels = pod.at(&["metadata", "labels"]).cloned().unwrap_or_default();
     let Some(spec) = pod.at_mut(&["spec"]).filter(|spec| !has_too_many_label_keys(spec)) else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {

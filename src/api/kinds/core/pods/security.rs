@@ -1,5 +1,6 @@
 //! Validation of security contexts, security profiles and OS-specific fields.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -454,13 +455,16 @@ pub fn check_profile_annotations(annotations: &Value, spec: &Value, spec_path: &
         let context = container_path.child("securityContext");
         let name = container.text_at(&["name"]);
         let container_profile = |field: &str| container.at(&["securityContext", field]);
-        if let (Some(profile), Some(annotation)) =
-            (container_profile("seccompProfile"), text(&format!("{SECCOMP_CONTAINER}{name}")))
+        if let Some(profile) = container_profile("seccompProfile")
+            && let Some(annotation) = text(&format!("{SECCOMP_CONTAINER}{name}"))
         {
             compare(annotation, profile, "seccomp", &context.child("seccompProfile"));
         }
         let profile = container_profile("appArmorProfile").or_else(|| spec.at(&["securityContext", "appArmorProfile"]));
-        if let (Some(profile), Some(annotation), false) = (profile, text(&format!("{APP_ARMOR}{name}")), is_windows) {
+        if !is_windows
+            && let Some(profile) = profile
+            && let Some(annotation) = text(&format!("{APP_ARMOR}{name}"))
+        {
             compare(annotation, profile, "apparmor", &context.child("appArmorProfile"));
         }
     }
@@ -484,7 +488,9 @@ pub fn app_armor_field(annotation: &str) -> Option<Value> {
 
 /// Validates the values of seccomp and AppArmor annotations.
 pub fn check_security_annotations(annotations: &Value, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let names: HashSet<&str> = containers(spec).map(|(_, _, container)| container.text_at(&["name"])).collect();
+    let names = LazyCell::new(|| {
+        containers(spec).map(|(_, _, container)| container.text_at(&["name"])).collect::<HashSet<_>>()
+    });
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
         if key == SECCOMP_POD || key.starts_with(SECCOMP_CONTAINER) {

@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fmt::{self, Display};
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -54,7 +55,7 @@ const NULL_SELECTOR: &str = "a null labelSelector results in matching no pod";
 /// Returns the warnings about `owner`, which is the pod template at `path`, or a pod if `path` is empty.
 pub fn warnings(owner: &Value, path: &str) -> Vec<String> {
     let prefix = if path.is_empty() { String::new() } else { format!("{path}.") };
-    let spec_path = format!("{prefix}spec");
+    let spec_path = [prefix.as_str(), "spec"].concat();
     let empty = Value::Null;
     let spec = owner.at(&["spec"]).unwrap_or(&empty);
     let mut warnings = Vec::new();
@@ -74,7 +75,7 @@ pub fn warnings(owner: &Value, path: &str) -> Vec<String> {
     }
 
     for name in BYTE_RESOURCES {
-        fraction_warning(spec.at(&["overhead", name]), &format!("{spec_path}.overhead[{name}]"), &mut warnings);
+        fraction_warning(spec.at(&["overhead", name]), format_args!("{spec_path}.overhead[{name}]"), &mut warnings);
     }
     if spec.at(&["securityContext", "seccompProfile"]).is_none()
         && owner.at(&["metadata", "annotations", SECCOMP_POD]).is_some()
@@ -84,7 +85,7 @@ pub fn warnings(owner: &Value, path: &str) -> Vec<String> {
 
     for (list, i, container) in containers(spec) {
         profile_warnings(owner, container, &prefix, &mut warnings);
-        container_warnings(container, &format!("{spec_path}.{list}[{i}]"), &mut warnings);
+        container_warnings(container, format_args!("{spec_path}.{list}[{i}]"), &mut warnings);
     }
     port_warnings(spec, &spec_path, &mut warnings);
     port_name_warnings(spec, &spec_path, &mut warnings);
@@ -104,7 +105,7 @@ fn scheduling_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
         }
     }
 
-    let node = format!("{path}.affinity.nodeAffinity");
+    let node = format_args!("{path}.affinity.nodeAffinity");
     let terms = spec.list_at(&["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"]);
     for (i, term) in terms.iter().enumerate() {
         label_warnings(term, &format!("{node}.{REQUIRED}.nodeSelectorTerms[{i}]"), warnings);
@@ -154,7 +155,7 @@ fn volume_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
                 warnings.push(format!("{path}.volumes[{i}].{shown}: {message}"));
             }
         }
-        let at = format!("{path}.volumes[{i}].ephemeral.volumeClaimTemplate.spec.resources");
+        let at = format_args!("{path}.volumes[{i}].ephemeral.volumeClaimTemplate.spec.resources");
         for list in ["requests", "limits"] {
             let amount = volume.at(&["ephemeral", "volumeClaimTemplate", "spec", "resources", list, "storage"]);
             if let Some(amount) = amount.filter(|amount| !is_whole_amount(amount)) {
@@ -298,7 +299,7 @@ fn duplicate_warnings(spec: &Value, list: &str, field: &str, path: &str, warning
 const BYTE_RESOURCES: [&str; 2] = ["memory", "ephemeral-storage"];
 
 /// Warns about fractional amounts of bytes.
-fn fraction_warning(amount: Option<&Value>, path: &str, warnings: &mut Vec<String>) {
+fn fraction_warning(amount: Option<&Value>, path: impl Display, warnings: &mut Vec<String>) {
     if let Some(amount) = amount.filter(|amount| !is_whole_amount(amount)) {
         warnings.push(format!("{path}: fractional byte value {amount} is invalid, must be an integer"));
     }
@@ -306,7 +307,8 @@ fn fraction_warning(amount: Option<&Value>, path: &str, warnings: &mut Vec<Strin
 
 /// Warns about seccomp and AppArmor annotations of a container. Only AppArmor annotations still have an effect.
 fn profile_warnings(owner: &Value, container: &Value, prefix: &str, warnings: &mut Vec<String>) {
-    let annotation = |key: &str| owner.at(&["metadata", "annotations", key]).and_then(Value::as_str);
+    let Some(annotations) = owner.at(&["metadata", "annotations"]) else { return };
+    let annotation = |key: &str| annotations.get(key).and_then(Value::as_str);
     let name = container.text_at(&["name"]);
     let key = format!("{SECCOMP_CONTAINER}{name}");
     if container.at(&["securityContext", "seccompProfile"]).is_none() && annotation(&key).is_some() {
@@ -330,26 +332,44 @@ pub fn app_armor_warning(container: &str) -> String {
     format!("metadata.annotations[{APP_ARMOR}{container}]: {APP_ARMOR_OLD}")
 }
 
-fn container_warnings(container: &Value, path: &str, warnings: &mut Vec<String>) {
+fn container_warnings(container: &Value, path: impl Display, warnings: &mut Vec<String>) {
     for name in BYTE_RESOURCES {
         for list in ["limits", "requests"] {
             let amount = container.at(&["resources", list, name]);
-            fraction_warning(amount, &format!("{path}.resources.{list}[{name}]"), warnings);
+            fraction_warning(amount, format_args!("{path}.resources.{list}[{name}]"), warnings);
         }
     }
 
-    let mut seen = HashSet::new();
-    for (i, variable) in container.list_at(&["env"]).iter().enumerate() {
+    let variables = container.list_at(&["env"]);
+    let mut seen = HashSet::with_capacity(variables.len());
+    for (i, variable) in variables.iter().enumerate() {
         let name = variable.text_at(&["name"]);
+        if seen.insert(name) {
+            continue;
+        }
         let reference = format!("$({name})");
         let value = variable.text_at(&["value"]);
         let extends_previous =
             variable.at(&["valueFrom"]).is_none() && value != reference && value.contains(&reference);
-        if !seen.insert(name) && !extends_previous {
+        if !extends_previous {
             let message = "hides previous definition of";
             let rest = "which may be dropped when using apply";
             warnings.push(format!("{path}.env[{i}]: {message} {}, {rest}", go_quote(name)));
         }
+    }
+}
+
+/// The field path of a container port. It is formatted only for a warning.
+struct PortPath<'p> {
+    spec: &'p str,
+    list: &'p str,
+    container: usize,
+    port: usize,
+}
+
+impl Display for PortPath<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}[{}].ports[{}]", self.spec, self.list, self.container, self.port)
     }
 }
 
@@ -377,13 +397,13 @@ impl Listener<'_> {
 
 /// Warns about duplicate and overlapping container ports, in one container or across containers.
 fn port_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
-    let mut listeners: Vec<(String, Listener<'_>)> = Vec::new();
+    let mut listeners: Vec<(PortPath<'_>, Listener<'_>)> = Vec::new();
     // Indexes into `listeners` by container port, protocol and host port; `by_ip` also by host address.
     let mut by_host_port: BTreeMap<(i64, &str, i64), Vec<usize>> = BTreeMap::new();
     let mut by_ip: HashMap<(i64, &str, i64, &str), Vec<usize>> = HashMap::new();
     for (list, i, container) in containers(spec) {
         for (j, port) in container.list_at(&["ports"]).iter().enumerate() {
-            let port_path = format!("{path}.{list}[{i}].ports[{j}]");
+            let port_path = PortPath { spec: path, list, container: i, port: j };
             let ip = port.text_at(&["hostIP"]);
             let protocol = port.text_at(&["protocol"]);
             let number = |field: &str| port.int_at(&[field]).unwrap_or_default();
@@ -429,11 +449,11 @@ fn port_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
 
 /// Warns about duplicate port names. Only the first port with a name can be selected by name.
 fn port_name_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
-    let mut first: HashMap<&str, String> = HashMap::new();
+    let mut first: HashMap<&str, PortPath<'_>> = HashMap::new();
     for (list, i, container) in containers(spec) {
         for (j, port) in container.list_at(&["ports"]).iter().enumerate() {
             let name = port.text_at(&["name"]);
-            let at = format!("{path}.{list}[{i}].ports[{j}]");
+            let at = PortPath { spec: path, list, container: i, port: j };
             if name.is_empty() {
                 continue;
             }
@@ -471,8 +491,9 @@ fn affinity_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
 
 /// Warns about IP addresses that are not in canonical form.
 fn address_warnings(spec: &Value, path: &str, warnings: &mut Vec<String>) {
-    let at = format!("{path}.dnsConfig.nameservers");
-    warnings.extend(names::spelling_warnings(&at, spec.list_at(&["dnsConfig", "nameservers"])));
+    if let Some(Value::Array(servers)) = spec.at(&["dnsConfig", "nameservers"]) {
+        warnings.extend(names::spelling_warnings(&format!("{path}.dnsConfig.nameservers"), servers));
+    }
     for (i, alias) in spec.list_at(&["hostAliases"]).iter().enumerate() {
         warnings.extend(names::spelling_warning(&format!("{path}.hostAliases[{i}].ip"), alias.text_at(&["ip"])));
     }
