@@ -39,6 +39,7 @@ use super::{Admission, Plugin, Step, admitted, config, manifests, policies, unch
 use events::EventLimits;
 use images::ImagePolicy;
 use placement::NodeSelectors;
+use stored::DecodeCache;
 use tolerations::Tolerations;
 
 pub(super) use escalation::Grants;
@@ -149,6 +150,10 @@ pub struct Plugins {
     event_limits: EventLimits,
     images: Option<Arc<ImagePolicy>>,
     limited: quota::Limited,
+    namespace_phases: DecodeCache<namespaces::NamespacePhase>,
+    namespace_labels: DecodeCache<pod_security::NamespaceLabels>,
+    service_accounts: DecodeCache<Value>,
+    default_priority_class: priority::DefaultClassCache,
     aggregated_discovery: OnceLock<owners::AggregatedDiscovery>,
     pub(super) mutating_policies: Policies<Mutations>,
     pub(super) validating_policies: Policies<Validations>,
@@ -208,6 +213,10 @@ impl Plugins {
             },
             images: is_enabled(images::NAME).then(|| ImagePolicy::read(&configuration)).transpose()?,
             limited: quota::Limited::read(&configuration)?,
+            namespace_phases: DecodeCache::new(),
+            namespace_labels: DecodeCache::new(),
+            service_accounts: DecodeCache::new(),
+            default_priority_class: priority::DefaultClassCache::default(),
             aggregated_discovery: OnceLock::new(),
             mutating_policies: Policies::configured(&configuration, manifest_gates(Mutations::PLUGIN))?,
             validating_policies: Policies::configured(&configuration, manifest_gates(Validations::PLUGIN))?,

@@ -1,17 +1,15 @@
 //! Plugins that check or create the namespace of an object: NamespaceLifecycle, NamespaceExists and
 //! NamespaceAutoProvision.
 
-use std::sync::Arc;
-
+use kontiki_api::cache::HeapSize;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::names;
-use kontiki_storage::Record;
+use kontiki_storage::Kept;
 use kontiki_store::internal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::stored;
 use crate::{Admission, Operation, Plugin, admitted, unchanged};
 
 /// Rejects new objects in missing or terminating namespaces, and the deletion of namespaces that the cluster needs.
@@ -40,9 +38,9 @@ const PROTECTED_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public"]
 
 impl<'a> Admission<'a> {
     /// The namespace of the object, or `None` if it is created together with the object.
-    pub(super) fn namespace(&self) -> Result<Option<&'a Arc<Record>>> {
+    pub(super) fn namespace(&self) -> Result<Option<&'a Kept>> {
         let name = self.request.namespace();
-        let record = self.view.get(&format!("namespaces/{name}"));
+        let record = self.view.kept(&["namespaces/", name].concat());
         if record.is_none() && !self.provisions() {
             return Err(ApiError::not_found("", "namespaces", name));
         }
@@ -74,21 +72,27 @@ fn is_lifecycle_write(admission: &Admission<'_>) -> bool {
 
 /// The part of a stored Namespace that [`check_phase`] needs.
 #[derive(Deserialize)]
-struct Namespace<'a> {
-    #[serde(borrow, default)]
-    status: Status<'a>,
+pub(super) struct NamespacePhase {
+    #[serde(default)]
+    status: Status,
 }
 
 #[derive(Deserialize, Default)]
-struct Status<'a> {
-    #[serde(borrow, default)]
-    phase: std::borrow::Cow<'a, str>,
+struct Status {
+    #[serde(default)]
+    phase: String,
+}
+
+impl HeapSize for NamespacePhase {
+    fn heap_bytes(&self) -> usize {
+        self.status.phase.heap_bytes()
+    }
 }
 
 /// Rejects a new object if its namespace is missing or terminating.
 fn check_phase(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
     let Some(record) = admission.namespace()? else { return Ok(()) };
-    let found: Namespace<'_> = stored::decode(record)?;
+    let found = admission.plugins().namespace_phases.decode(record)?;
     if found.status.phase == "Terminating" {
         let namespace = admission.request.namespace();
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");

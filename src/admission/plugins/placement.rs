@@ -19,7 +19,7 @@ pub(super) fn writes_pod(admission: &Admission<'_>) -> bool {
 
 /// The value of an annotation of the namespace, or `None` if it isn't set.
 pub(super) fn namespace_annotation(admission: &Admission<'_>, name: &str) -> Result<Option<String>> {
-    let namespace = admission.namespace()?.map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
+    let namespace = admission.namespace()?.map(|record| decode_stored(&record.open())).transpose()?.unwrap_or_default();
     Ok(namespace.at(&["metadata", "annotations", name]).and_then(Value::as_str).map(str::to_owned))
 }
 

@@ -2,6 +2,7 @@
 //! rules are implemented in `kinds::core::pods::admission`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_api::codec::partial;
@@ -45,7 +46,7 @@ pub(super) const SERVICE_ACCOUNT: Plugin<Undecided> = Plugin {
 
 /// The service account of a pod. kube-controller-manager creates the account `default` shortly after the namespace, so
 /// a pod that comes right after its namespace waits for it.
-fn account(admission: &mut Admission<'_>, pod: &Value) -> Decided<Value> {
+fn account(admission: &mut Admission<'_>, pod: &Value) -> Decided<Arc<Value>> {
     let namespace = admission.request.namespace();
     let name = rules::account_name(pod);
     let key = format!("serviceaccounts/{namespace}/{name}");
@@ -53,14 +54,15 @@ fn account(admission: &mut Admission<'_>, pod: &Value) -> Decided<Value> {
     if let Some(record) = admission.view.kept(&key) {
         let unchanged = Condition::At(record.key().clone(), record.modified());
         admission.add_precondition(unchanged);
+        return Ok(admission.plugins().service_accounts.decode(record)?);
     }
 
-    let mut account = stored::get::<Value>(admission.view, &key)?;
-    if account.is_none() && name == rules::DEFAULT_ACCOUNT {
+    let mut account = None;
+    if name == rules::DEFAULT_ACCOUNT {
         let store = admission.request.services.store.clone();
         let question = Question::new(Sha256::digest(&key).into(), wait_for_account(store, key));
         let answers = admission.request.calls.ask::<Option<Value>>(vec![question])?;
-        account = answers.first().and_then(|answer| (**answer).clone());
+        account = answers.first().and_then(|answer| (**answer).clone()).map(Arc::new);
     }
     account.ok_or_else(|| admission.forbidden(pod, rules::account_missing(namespace, name)).into())
 }
@@ -101,11 +103,11 @@ fn check_service_account(admission: &mut Admission<'_>, pod: &Value) -> Decided<
     } else if adds_ephemeral_containers(admission) {
         // Only the new containers are checked: the rest of the pod may have been allowed when it was created.
         let added = json!({"spec": {"ephemeralContainers": pod.list_at(&["spec", "ephemeralContainers"])}});
-        rules::check_service_account(&added, &account(admission, pod)?)
+        rules::check_service_account(&added, account(admission, pod)?.as_ref())
     } else if rules::is_mirror(pod) {
         rules::check_mirror(pod)
     } else {
-        rules::check_service_account(pod, &account(admission, pod)?)
+        rules::check_service_account(pod, account(admission, pod)?.as_ref())
     };
     verdict.map_err(|why| admission.forbidden(pod, why).into())
 }

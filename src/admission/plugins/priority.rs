@@ -1,8 +1,11 @@
 //! Priority: sets the priority of pods from their priority class, and ensures that there is only one default class.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
-use kontiki_storage::View;
+use kontiki_storage::{Revision, View};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -11,6 +14,7 @@ use crate::{Admission, Operation, Plugin};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
 
+const TABLE: &str = "priorityclasses.scheduling.k8s.io";
 const CLASSES: &str = "priorityclasses.scheduling.k8s.io/";
 const PRIORITY: [&str; 2] = ["spec", "priority"];
 const CLASS: [&str; 2] = ["spec", "priorityClassName"];
@@ -18,10 +22,10 @@ const PREEMPTION: [&str; 2] = ["spec", "preemptionPolicy"];
 
 fn handles(admission: &Admission<'_>) -> bool {
     admission.operation != Operation::Delete
-        && (admission.is_main_resource("pods") || admission.is_main_resource("priorityclasses.scheduling.k8s.io"))
+        && (admission.is_main_resource("pods") || admission.is_main_resource(TABLE))
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PriorityClass {
     metadata: Metadata,
@@ -32,7 +36,7 @@ struct PriorityClass {
     preemption_policy: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 struct Metadata {
     name: String,
 }
@@ -41,6 +45,26 @@ fn default_class(view: &View) -> Result<Option<PriorityClass>> {
     let classes = stored::list::<PriorityClass>(view, CLASSES).collect::<Result<Vec<_>>>()?;
     // Only older data can contain several default classes. The one with the lowest value is used.
     Ok(classes.into_iter().filter(|class| class.global_default).min_by_key(|class| class.value))
+}
+
+/// The result of [`default_class`], with the revision of the last change to any class.
+#[derive(Default)]
+pub(super) struct DefaultClassCache(ArcSwapOption<(Revision, Option<PriorityClass>)>);
+
+impl DefaultClassCache {
+    fn get(&self, view: &View) -> Result<Option<PriorityClass>> {
+        let changed = view.changed(TABLE);
+        let cached = self.0.load();
+        if let Some((revision, class)) = cached.as_deref()
+            && *revision == changed
+        {
+            return Ok(class.clone());
+        }
+
+        let class = default_class(view)?;
+        self.0.store(Some(Arc::new((changed, class.clone()))));
+        Ok(class)
+    }
 }
 
 /// Rejects a second default PriorityClass.
@@ -74,7 +98,7 @@ fn mutate(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
 
     let name = pod.text_at(&CLASS);
     let class = if name.is_empty() {
-        default_class(admission.view)?
+        admission.plugins().default_priority_class.get(admission.view)?
     } else {
         let class = stored::get(admission.view, &format!("{CLASSES}{name}"))?;
         Some(class.ok_or_else(|| admission.forbidden(pod, format!("no PriorityClass with name {name} was found")))?)
@@ -110,4 +134,18 @@ fn mutate(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()> {
     }
     pod.set(&PRIORITY, priority);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cached_default_class_follows_the_view() {
+        let versions = [r#"{"metadata":{"name":"a"}}"#, r#"{"metadata":{"name":"a"},"globalDefault":true,"value":7}"#];
+        let [old, new] = stored::tests::views_after(&format!("{CLASSES}a"), versions);
+        let cache = DefaultClassCache::default();
+        let priority = |view: &View| cache.get(view).expect("valid classes").map(|class| class.value);
+        assert_eq!([&old, &new, &new, &old].map(priority), [None, Some(7), Some(7), None]);
+    }
 }

@@ -6,9 +6,9 @@ mod checks;
 mod metrics;
 mod policy;
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use kontiki_api::cache::HeapSize;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
@@ -173,26 +173,34 @@ fn details(found: &[checks::Violation]) -> String {
     parts.join(", ")
 }
 
+/// The part of a stored Namespace that [`namespace_policies`] needs.
+#[derive(Deserialize)]
+pub(super) struct NamespaceLabels {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+}
+
+impl HeapSize for NamespaceLabels {
+    fn heap_bytes(&self) -> usize {
+        self.metadata.labels.heap_bytes()
+    }
+}
+
 /// The policies of the request's namespace, and the errors in its policy labels.
 fn namespace_policies(admission: &Admission<'_>) -> Result<(Policies, Errors)> {
-    #[derive(Deserialize)]
-    struct Namespace<'a> {
-        #[serde(borrow)]
-        metadata: Metadata<'a>,
-    }
-    #[derive(Deserialize)]
-    struct Metadata<'a> {
-        #[serde(borrow, default)]
-        labels: HashMap<Cow<'a, str>, Cow<'a, str>>,
-    }
     let settings = settings(admission);
-    let namespace: Option<Namespace<'_>> = admission.namespace()?.map(|record| stored::decode(record)).transpose()?;
-    let mut labels = namespace.map(|namespace| namespace.metadata.labels).unwrap_or_default();
-    labels.retain(|key, _| key.starts_with(PREFIX));
-    if labels.is_empty() {
+    let Some(record) = admission.namespace()? else { return Ok((settings.policies, Errors::default())) };
+    let namespace = admission.plugins().namespace_labels.decode(record)?;
+    let labels = &namespace.metadata.labels;
+    if !labels.keys().any(|key| key.starts_with(PREFIX)) {
         return Ok((settings.policies, Errors::default()));
     }
-    let label = |key: &str| labels.get(key).map(|value| &**value);
+    let label = |key: &str| labels.get(key).map(String::as_str);
     Ok((settings.policies(label), label_errors(label)))
 }
 

@@ -59,6 +59,7 @@ budgets! {
     ENDPOINT_POOLS = Budget::share("endpoint_pools", 64, MIB, 64 * MIB).with_reserve(256 * KIB);
     READY_ENDPOINTS = Budget::share("ready_endpoints", 1024, 64 * KIB, 4 * MIB);
     POLICY_PARAMS = Budget::share("policy_params", 64, MIB, 16 * MIB).fitting_any_entry();
+    ADMISSION_OBJECTS = Budget::share("admission_objects", 1024, 64 * KIB, 4 * MIB);
     REGULAR_EXPRESSIONS = Budget::share("regular_expressions", 16, 2 * MIB, 128 * MIB);
     CRD_SCHEMAS = Budget::share("crd_schemas", 16, 8 * MIB, 1024 * MIB).fitting_any_entry();
     OPENAPI_V2 = Budget::share("openapi_v2", 32, 2 * MIB, 128 * MIB);
