@@ -12,8 +12,12 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Two full TLS records. They fit into the buffer of rustls, so a client that doesn't read holds no memory here.
-pub const MAX_BUFFERED_BYTES: usize = 32 << 10;
+/// Two full TLS records. This is also the largest allocation that jemalloc serves from its thread cache.
+pub const SMALL_BUFFER_BYTES: usize = 32 << 10;
+/// Four TLS records that fit into one of the kernel's 64 KiB packets, including all headers.
+const LARGE_BUFFER_BYTES: usize = 63 << 10;
+/// The payload of a full DATA frame, unless the client allows more.
+const FULL_FRAME_BYTES: usize = 16 << 10;
 
 /// A stream that ignores flushes. Its task must poll [`Coalesced::send`] after everything that writes. Clones refer to the
 /// same stream.
@@ -23,6 +27,8 @@ struct Buffered<S> {
     stream: S,
     /// Frames collected during the current poll. Freed between polls, so that idle connections stay small.
     buffer: Vec<u8>,
+    /// The buffer is sent when it reaches this length.
+    max_bytes: usize,
     /// The stream has taken bytes that it has not sent yet. Nothing is accepted until it has.
     must_flush: bool,
 }
@@ -34,8 +40,10 @@ impl<S> Clone for Coalesced<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Coalesced<S> {
-    pub fn new(stream: S) -> Coalesced<S> {
-        Coalesced(Arc::new(Mutex::new(Buffered { stream, buffer: Vec::new(), must_flush: false })))
+    /// Collects no more than the stream's TLS buffer accepts at once, so that a client that doesn't read holds no memory here.
+    pub fn new(stream: S, tls_buffer_bytes: usize) -> Coalesced<S> {
+        let max_bytes = tls_buffer_bytes.min(LARGE_BUFFER_BYTES);
+        Coalesced(Arc::new(Mutex::new(Buffered { stream, buffer: Vec::new(), max_bytes, must_flush: false })))
     }
 
     /// Sends what has been written, whenever it is polled. Resolves only if that fails.
@@ -83,17 +91,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self.0.lock();
-        if this.must_flush || this.buffer.len() == MAX_BUFFERED_BYTES {
+        if this.must_flush || this.buffer.len() == this.max_bytes {
             ready!(this.poll_send(cx))?;
         }
+
         let before = this.buffer.len();
-        if before == 0 && parts.iter().map(|part| part.len()).sum::<usize>() >= MAX_BUFFERED_BYTES {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        if before == 0 && length >= SMALL_BUFFER_BYTES {
             this.must_flush = true;
             return Pin::new(&mut this.stream).poll_write_vectored(cx, parts);
         }
-        this.buffer.reserve_exact(MAX_BUFFERED_BYTES - before);
+
+        // More frames usually follow a full one, and growing the buffer later would copy it.
+        let is_bulk = length >= FULL_FRAME_BYTES || before + length > SMALL_BUFFER_BYTES;
+        let capacity = if is_bulk { this.max_bytes } else { SMALL_BUFFER_BYTES };
+        this.buffer.reserve_exact(capacity - before);
         for part in parts {
-            let fits = part.len().min(MAX_BUFFERED_BYTES - this.buffer.len());
+            let fits = part.len().min(this.max_bytes - this.buffer.len());
             this.buffer.extend_from_slice(&part[..fits]);
         }
         Poll::Ready(Ok(this.buffer.len() - before))
@@ -156,7 +170,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(1 << 20);
         let (reader, writer) = tokio::io::split(far);
         let writes = Arc::new(AtomicUsize::new(0));
-        let stream = Coalesced::new(tokio::io::join(reader, Counting(writer, writes.clone())));
+        let stream = Coalesced::new(tokio::io::join(reader, Counting(writer, writes.clone())), SMALL_BUFFER_BYTES);
         let events = broadcast::Sender::<Bytes>::new(1);
         let subscriber = events.clone();
         let watch = service_fn(move |_| {
@@ -195,17 +209,33 @@ mod tests {
         assert_eq!(writes.load(Relaxed), 1);
     }
 
+    #[tokio::test]
+    async fn writes_are_as_large_as_the_tls_buffer_allows() {
+        let frame = vec![0; FULL_FRAME_BYTES];
+        for (tls_buffer_bytes, expected_writes) in [(32 << 10, 4), (64 << 10, 2)] {
+            let (_near, far) = tokio::io::duplex(1 << 20);
+            let writes = Arc::new(AtomicUsize::new(0));
+            let mut stream = Coalesced::new(Counting(tokio::io::split(far).1, writes.clone()), tls_buffer_bytes);
+            for _ in 0..7 {
+                stream.write_all(&frame).await.unwrap();
+                assert!(stream.0.lock().buffer.capacity() <= tls_buffer_bytes);
+            }
+            stream.shutdown().await.unwrap();
+            assert_eq!(writes.load(Relaxed), expected_writes);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_slow_reader_gets_all_bytes_in_order() {
         let bytes: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
         for (capacity, piece) in [(100, 7), (100, 50_000), (1 << 20, 1_000), (1 << 20, 50_000), (40_000, 16_393)] {
             let (mut near, far) = tokio::io::duplex(capacity);
-            let stream = Coalesced::new(far);
+            let stream = Coalesced::new(far, LARGE_BUFFER_BYTES);
             let mut read = Vec::new();
             let write = async {
                 for piece in bytes.chunks(piece) {
                     stream.clone().write_all(piece).await.unwrap();
-                    assert!(stream.0.lock().buffer.capacity() <= MAX_BUFFERED_BYTES);
+                    assert!(stream.0.lock().buffer.capacity() <= LARGE_BUFFER_BYTES);
                 }
                 stream.clone().shutdown().await.unwrap();
             };

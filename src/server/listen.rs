@@ -38,7 +38,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::chunks::WholeEvents;
-use super::coalesce::{Coalesced, MAX_BUFFERED_BYTES};
+use super::coalesce::{Coalesced, SMALL_BUFFER_BYTES};
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle_tracked;
 use super::health;
@@ -187,13 +187,14 @@ async fn connection(
     };
     let error = match accepted {
         Ok(Ok(None)) => return,
-        Ok(Ok(Some(stream))) => {
+        Ok(Ok(Some(mut stream))) => {
+            let tls_buffer_bytes = limit_tls_buffer(&mut stream, &slot.connection);
             let session = stream.get_ref().1;
             let peer = Arc::new(handlers.server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
                 Some(b"h2") => {
-                    Box::pin(serve_http2(handlers, peer, Coalesced::new(stream), slot, max_streams, graceful_close))
-                        .await
+                    let stream = Coalesced::new(stream, tls_buffer_bytes);
+                    Box::pin(serve_http2(handlers, peer, stream, slot, max_streams, graceful_close)).await
                 }
                 _ => Box::pin(serve_http1(handlers, peer, stream, slot, graceful_close)).await,
             };
@@ -231,13 +232,16 @@ async fn accept(
         }
     }
     *is_client = true;
-    let mut stream = Box::new(tls.accept(Socket::listed(stream, client.clone(), entry)).await?);
+    Ok(Some(Box::new(tls.accept(Socket::listed(stream, client.clone(), entry)).await?)))
+}
 
-    // A stalled client keeps the TLS buffer full. With HTTP/2, a smaller buffer would only leave the bytes in `Coalesced`.
+/// Limits the TLS send buffer, which a stalled client keeps full. Returns the limit in bytes.
+fn limit_tls_buffer(stream: &mut TlsStream<Socket>, client: &Connection) -> usize {
     let (_, session) = stream.get_mut();
-    let min_bytes = if session.alpn_protocol() == Some(b"h2") { MAX_BUFFERED_BYTES } else { TLS_RECORD_BYTES };
-    session.set_buffer_limit(Some(client.max_unsent_bytes().clamp(min_bytes, SEND_BUFFER)));
-    Ok(Some(stream))
+    let min_bytes = if session.alpn_protocol() == Some(b"h2") { SMALL_BUFFER_BYTES } else { TLS_RECORD_BYTES };
+    let limit = client.max_unsent_bytes().clamp(min_bytes, SEND_BUFFER);
+    session.set_buffer_limit(Some(limit));
+    limit
 }
 
 /// Whether a connection is a virtual IP check: its ClientHello names [`CHECK_NAME`], or it sends nothing, as earlier releases do.
