@@ -23,6 +23,9 @@ use crate::versions::Derived;
 
 /// Target size of a list chunk, in bytes.
 pub(super) const CHUNK: usize = 128 << 10;
+/// Target size of a chunk that is sent uncompressed. Together with the item that crosses this size and with the HTTP/2 and
+/// TLS framing, such a chunk usually fits into two 64 KiB socket writes.
+const PLAIN_CHUNK: usize = 120 << 10;
 
 /// Appends the next item of a list. Returns false after the last one.
 type WriteNextItem = Box<dyn FnMut(&mut Vec<u8>) -> Result<bool> + Send>;
@@ -118,16 +121,19 @@ impl List {
         if let Some(remaining_bytes) = self.remaining_bytes {
             return Ok(remaining_bytes >= CHUNK);
         }
-        self.buffered = self.chunk()?.unwrap_or_default();
+        self.buffered = self.chunk(CHUNK)?.unwrap_or_default();
         Ok(!self.ended)
     }
 
     /// Encodes the whole list.
     pub(super) fn whole(mut self) -> Result<Vec<u8>> {
-        let mut whole = Vec::with_capacity(self.remaining_bytes.unwrap_or_default());
-        while let Some(chunk) = self.chunk()? {
+        let mut whole = self.chunk(CHUNK)?.unwrap_or_default();
+        whole.reserve_exact(self.remaining_bytes.unwrap_or_default());
+        while let Some(chunk) = self.chunk(CHUNK)? {
             whole.extend_from_slice(&chunk);
         }
+        // Only the length counts as memory of the client.
+        whole.shrink_to_fit();
         Ok(whole)
     }
 
@@ -136,14 +142,16 @@ impl List {
         if self.remaining_bytes.is_some() {
             return Body::List(Box::pin(self));
         }
-        abortable(try_unfold(self, |mut list| compute::run(move || Ok(list.chunk()?.map(|chunk| (chunk, list))))))
+        abortable(try_unfold(self, |mut list| {
+            compute::run(move || Ok(list.chunk(PLAIN_CHUNK)?.map(|chunk| (chunk, list))))
+        }))
     }
 
     /// Streams the list in gzip, from the compute pool.
     pub(super) fn compressed(self) -> Body {
         abortable(try_unfold(Some((self, Encoder::new())), |state| async {
             let Some((mut list, mut encoder)) = state else { return Ok(None) };
-            let compress_next = move || match list.chunk()? {
+            let compress_next = move || match list.chunk(CHUNK)? {
                 Some(chunk) => encoder.write(&chunk).map(|()| (encoder.take_output(), Some((list, encoder)))),
                 None => Ok((encoder.finish(), None)),
             };
@@ -151,17 +159,18 @@ impl List {
         }))
     }
 
-    /// Encodes items until a chunk is full. Returns `None` after the last chunk.
-    fn chunk(&mut self) -> Result<Option<Vec<u8>>> {
+    /// Encodes items until a chunk has at least `target_bytes`. Returns `None` after the last chunk.
+    fn chunk(&mut self, target_bytes: usize) -> Result<Option<Vec<u8>>> {
         if self.ended && self.buffered.is_empty() {
             return Ok(None);
         }
         let mut chunk = std::mem::take(&mut self.buffered);
-        if chunk.len() < CHUNK && !self.ended {
+        if chunk.len() < target_bytes && !self.ended {
             // Leave room for the item that crosses the target size.
-            chunk.reserve(self.remaining_bytes.unwrap_or(CHUNK).min(CHUNK + CHUNK / 2).saturating_sub(chunk.len()));
+            let capacity = self.remaining_bytes.unwrap_or(usize::MAX).min(target_bytes + target_bytes / 2);
+            chunk.reserve_exact(capacity.saturating_sub(chunk.len()));
         }
-        while chunk.len() < CHUNK && !self.ended {
+        while chunk.len() < target_bytes && !self.ended {
             if !(self.next)(&mut chunk)? {
                 chunk.extend_from_slice(self.tail);
                 self.ended = true;
@@ -180,7 +189,7 @@ impl http_body::Body for List {
         self: Pin<&mut Self>,
         _cx: &mut Context<'_>,
     ) -> Poll<Option<std::result::Result<Frame<Bytes>, BoxError>>> {
-        let chunk = self.get_mut().chunk().map_err(log_abort)?;
+        let chunk = self.get_mut().chunk(PLAIN_CHUNK).map_err(log_abort)?;
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 
@@ -226,7 +235,18 @@ mod tests {
         let mut items = 0..2;
         let next = move |out: &mut Vec<u8>| Ok(items.next().map(|_| out.resize(CHUNK, b' ')).is_some());
         let mut list = List::new(Vec::new(), next, b"");
-        assert_eq!(Vec::from_iter(std::iter::from_fn(|| list.chunk().unwrap()).map(|chunk| chunk.len())), [CHUNK; 2]);
+        assert_eq!(
+            Vec::from_iter(std::iter::from_fn(|| list.chunk(CHUNK).unwrap()).map(|chunk| chunk.len())),
+            [CHUNK; 2]
+        );
+    }
+
+    #[test]
+    fn buffers_neither_grow_nor_keep_unused_room() {
+        let items = |count| list(vec![json!("x".repeat(3_000)); count]);
+        assert_eq!(items(100).chunk(CHUNK).unwrap().unwrap().capacity(), CHUNK + CHUNK / 2);
+        let whole = items(1).whole().unwrap();
+        assert_eq!(whole.capacity(), whole.len());
     }
 
     #[tokio::test]
