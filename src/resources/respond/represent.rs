@@ -241,9 +241,10 @@ impl Representation {
         };
         if self.accept.media == Media::Protobuf {
             let (version, kind) = self.message_type();
-            let message = self.message(&source)?;
+            let derived = self.message(&source)?;
+            let message = &derived.bytes()[..];
             let opening = protobuf::envelope(&version, kind, message.len());
-            return Ok([&opening[..], &message, ENVELOPE_END].concat().into());
+            return Ok([&opening[..], message, ENVELOPE_END].concat().into());
         }
 
         // With the line break.
@@ -272,12 +273,11 @@ impl Representation {
     }
 
     /// Returns an object as a protobuf message.
-    pub(super) fn message(&self, source: &Source) -> Result<Bytes> {
-        let message = match self.accept.shape {
+    pub(super) fn message(&self, source: &Source) -> Result<Arc<Derived>> {
+        match self.accept.shape {
             Shape::Object => versions::message(&self.resource, source),
             _ => versions::metadata_message(&self.resource, source),
-        };
-        Ok(message?.bytes().clone())
+        }
     }
 
     /// Returns an encoder for the protobuf messages of a list's items.

@@ -133,9 +133,16 @@ impl EventEncoder {
     fn fill(&mut self, next: Notice) {
         let mut next = Some(next);
         while let Some(notice) = next {
+            let event_bytes = bytes_in_chunk(&notice);
             self.append(notice);
-            let is_full = self.has_ended || !self.chunks.is_empty() || self.chunk.len() >= CHUNK;
+
+            // Growing a chunk copies it. So a second event reserves the full size, and the chunk ends before a similar event
+            // would exceed that size.
+            let is_full = self.has_ended || !self.chunks.is_empty() || self.chunk.len() + event_bytes > CHUNK;
             next = if is_full { None } else { self.next_ready(compute::LARGE) };
+            if next.is_some() {
+                self.chunk.reserve_exact(CHUNK - self.chunk.len());
+            }
         }
         self.end_chunk();
     }
@@ -213,9 +220,7 @@ impl EventEncoder {
         }
 
         let before = self.buffered_bytes();
-        let size = object_size(&notice);
-        let copied_bytes = if size < MIN_SHARED_BYTES { size } else { 0 };
-        self.chunk.reserve(copied_bytes + FRAMING_BYTES);
+        self.chunk.reserve(bytes_in_chunk(&notice));
         self.encode(notice);
         let length = self.buffered_bytes() - before;
         if length > 0 {
@@ -234,8 +239,9 @@ impl EventEncoder {
                 if self.representation.media() == Media::Protobuf && record.value.len() < MIN_SHARED_BYTES =>
             {
                 let list_encoder = self.list_encoder.get_or_insert_with(|| Box::new(self.representation.listed()));
-                let message = list_encoder.message(&record);
-                self.encode_message(Change::Added, message);
+                if let Some(message) = or_skip(list_encoder.message(&record)) {
+                    self.encode_message(Change::Added, &message);
+                }
             }
             Notice::Initial(record) => self.encode_stored(Change::Added, &Source::Record(record)),
             Notice::Event(event, change) => self.encode_stored(change, &event_object(event, change)),
@@ -251,19 +257,22 @@ impl EventEncoder {
 
     /// Encodes an event for a stored object. Objects that can't be decoded are skipped, and the watch continues.
     fn encode_stored(&mut self, change: Change, source: &Source) {
-        let representation = self.representation.clone();
-        if representation.media() == Media::Protobuf {
-            return self.encode_message(change, representation.message(source));
+        if self.representation.media() == Media::Protobuf {
+            if let Some(message) = or_skip(self.representation.message(source)) {
+                self.encode_message(change, message.bytes());
+            }
+            return;
         }
-        if representation.is_stored(source) {
+        if self.representation.is_stored(source) {
             if or_skip(source.check()).is_some() {
                 self.begin_line(change.name());
                 match source {
                     Source::Deleted(event) => {
                         let parts = event.previous.iter().flat_map(|record| at_revision(record, event.revision));
-                        parts.for_each(|part| self.append_bytes(part));
+                        parts.for_each(|part| self.append_bytes(&part));
                     }
-                    source => self.append_bytes(source.stored()),
+                    Source::Record(record) => self.append_bytes(&record.value),
+                    Source::Written(bytes) => self.append_bytes(bytes),
                 }
                 self.chunk.extend_from_slice(b"}\n");
             }
@@ -272,7 +281,7 @@ impl EventEncoder {
 
         let before = self.chunk.len();
         self.begin_line(change.name());
-        let written: Result<()> = representation.write(source, self.needs_columns, &mut self.chunk);
+        let written: Result<()> = self.representation.write(source, self.needs_columns, &mut self.chunk);
         match or_skip(written) {
             Some(()) => {
                 self.needs_columns = false;
@@ -282,8 +291,7 @@ impl EventEncoder {
         }
     }
 
-    fn encode_message(&mut self, change: Change, message: Result<Bytes>) {
-        let Some(message) = or_skip(message) else { return };
+    fn encode_message(&mut self, change: Change, message: &Bytes) {
         let field = length_with_prefix(ENVELOPE_MESSAGE, message.len());
         self.begin_message(change.name(), self.envelope.len() + field + ENVELOPE_END.len());
         self.chunk.extend_from_slice(&self.envelope);
@@ -328,20 +336,22 @@ impl EventEncoder {
     }
 
     /// Copies a small value into the current chunk. A large value becomes a chunk of its own, without a copy.
-    fn append_bytes(&mut self, bytes: Bytes) {
+    fn append_bytes(&mut self, bytes: &Bytes) {
         if bytes.len() < MIN_SHARED_BYTES {
-            self.chunk.extend_from_slice(&bytes);
+            self.chunk.extend_from_slice(bytes);
         } else {
             self.end_chunk();
-            self.chunks.push_back(bytes);
+            self.chunks.push_back(bytes.clone());
         }
     }
 
     fn end_chunk(&mut self) {
         // The list encoder holds a copy of the last object, which an idle watch is not charged for.
         self.list_encoder = None;
-        // Only the length counts as memory of the client, and metadata or a row is much shorter than its object.
-        self.chunk.shrink_to(2 * self.chunk.len());
+        // Only the length counts as memory of the client.
+        if self.chunk.capacity() > 2 * self.chunk.len() {
+            self.chunk.shrink_to_fit();
+        }
         let chunk = Bytes::from(std::mem::take(&mut self.chunk));
         match chunk.len() {
             0 => {}
@@ -361,6 +371,12 @@ fn object_size(notice: &Notice) -> usize {
         Notice::Bookmark { .. } | Notice::Busy | Notice::Error(_) => None,
     };
     record.map_or(0, |record| record.value.len())
+}
+
+/// Estimates the room that a notice needs in a chunk. Large objects aren't copied there.
+fn bytes_in_chunk(notice: &Notice) -> usize {
+    let size = object_size(notice);
+    FRAMING_BYTES + if size < MIN_SHARED_BYTES { size } else { 0 }
 }
 
 /// Returns the object that an event shows. A deleted object has its last state and the revision of the deletion.
