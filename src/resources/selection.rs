@@ -417,15 +417,20 @@ impl Selection {
 
     /// Whether the namespace, name and labels of `record` match.
     fn is_candidate(&self, resource: &Resource, record: &Kept) -> bool {
-        let (namespace, name) = split_key(resource, record.key());
-        if !self.namespace.is_empty() && self.namespace != namespace {
+        if !self.namespace.is_empty() && !is_in_namespace(resource, record, &self.namespace) {
             return false;
         }
-        if self.name.as_deref().is_some_and(|wanted| wanted != name) {
+        if self.name.as_deref().is_some_and(|wanted| wanted != split_key(resource, record.key()).1) {
             return false;
         }
         self.labels.matches(|key| label_of(record, key))
     }
+}
+
+/// Whether a record of the resource's table is in the namespace. This is faster than splitting the key.
+fn is_in_namespace(resource: &Resource, record: &Kept, namespace: &str) -> bool {
+    let after_table = record.key().as_str().get(resource.table.len() + 1..).unwrap_or_default();
+    resource.namespaced && after_table.strip_prefix(namespace).is_some_and(|rest| rest.starts_with('/'))
 }
 
 impl FieldTerm {
@@ -603,6 +608,17 @@ mod tests {
             fixtures::put(&store, [("objects/a", object.to_string())]);
             let whole: Vec<_> = fields.iter().map(|(_, get)| get(&object)).collect();
             assert_eq!(field_values(store.view().get("objects/a").unwrap(), fields), whole, "{}", resource.kind);
+        }
+    }
+
+    #[test]
+    fn namespace_must_match_in_full() {
+        let (_dir, store) = fixtures::open();
+        fixtures::put(&store, [("widgets.g.io/ab/c", "{}".to_owned())]);
+        let view = store.view();
+        let record = view.kept("widgets.g.io/ab/c").unwrap();
+        for namespace in ["ab", "a", "abc", "b", "c", "ab/c"] {
+            assert_eq!(is_in_namespace(&widgets(), record, namespace), namespace == "ab", "{namespace}");
         }
     }
 
