@@ -586,7 +586,9 @@ impl Authenticator {
         let verified = match known {
             Some(verified) => verified,
             None => {
-                let verified = self.verify(token, &self.service_accounts.audiences, replica, annotations).await?;
+                // Boxed, so that this rare step doesn't enlarge the future of every request.
+                let verified =
+                    Box::pin(self.verify(token, &self.service_accounts.audiences, replica, annotations)).await?;
                 let (Verified { user, warnings, .. }, source) = verified.map_err(|invalid| {
                     tracing::debug!(error = invalid.message, "rejected a bearer token");
                     ApiError::unauthorized()

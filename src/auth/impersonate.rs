@@ -134,6 +134,16 @@ fn choose(
     Err(first_error.unwrap_or_else(|| ApiError::internal("no impersonation mode applies")))
 }
 
+/// Whether a request has any impersonation header. If not, [`impersonated`] returns `None`.
+#[doc(hidden)]
+pub fn has_impersonation_headers(headers: &HeaderMap) -> bool {
+    headers.keys().any(is_impersonation_header)
+}
+
+fn is_impersonation_header(name: &HeaderName) -> bool {
+    matches!(name.as_str(), USER | UID | GROUP) || name.as_str().starts_with(EXTRA)
+}
+
 /// Reads and removes the impersonation headers, so that servers behind this one don't evaluate them again.
 fn wanted(headers: &mut HeaderMap, may_be_constrained: bool) -> Result<Option<User>> {
     // A header with invalid UTF-8 must not be skipped, or the request would run as its sender.
@@ -157,8 +167,7 @@ fn wanted(headers: &mut HeaderMap, may_be_constrained: bool) -> Result<Option<Us
             format!("requested [{}] without impersonating a user", shown_as_references(&wanted))
         }));
     }
-    let is_ours = |name: &&HeaderName| [USER, UID, GROUP].contains(&name.as_str()) || name.as_str().starts_with(EXTRA);
-    let names: Vec<HeaderName> = headers.keys().filter(is_ours).cloned().collect();
+    let names: Vec<HeaderName> = headers.keys().filter(|name| is_impersonation_header(name)).cloned().collect();
     for name in names {
         headers.remove(name);
     }
@@ -343,5 +352,21 @@ fn check_extra(key: &str, values: &[String]) -> Option<String> {
         why("impersonating the empty string value in extra is not allowed")
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_header_with_an_effect_is_detected() {
+        for name in [USER, UID, GROUP, "impersonate-extra-scopes", "impersonate-other", "accept"] {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, HeaderValue::from_static("value"));
+            let is_detected = has_impersonation_headers(&headers);
+            let has_effect = !matches!(wanted(&mut headers, true), Ok(None));
+            assert_eq!(is_detected, has_effect, "{name}");
+        }
     }
 }

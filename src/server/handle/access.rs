@@ -1,11 +1,12 @@
 //! The authentication, impersonation and authorization steps of the handler chain.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_api::error::{ApiError, Result};
 use kontiki_audit::Trail;
 use kontiki_auth::authorize::Denial;
-use kontiki_auth::impersonate::impersonated;
+use kontiki_auth::impersonate::{has_impersonation_headers, impersonated};
 use kontiki_auth::revocations::Credential;
 use kontiki_auth::{Attributes, Decision, Peer, User};
 use kontiki_base::traces::Span;
@@ -51,9 +52,23 @@ impl Exchange {
         trail: &Trail,
         timeouts: &Timeouts,
     ) -> Result<Arc<User>> {
+        self.server.impersonation.adopt(self.server.context.gates());
+        if has_impersonation_headers(&self.head.headers) {
+            return Box::pin(self.check_impersonation(credential, trail, timeouts)).await;
+        }
+        self.access = Some(Access { credential: credential.clone(), impersonation: None });
+        Ok(credential.user.clone())
+    }
+
+    /// Does the work of [`Exchange::impersonate`] for a request with `Impersonate-*` headers.
+    async fn check_impersonation(
+        &mut self,
+        credential: &Arc<Credential>,
+        trail: &Trail,
+        timeouts: &Timeouts,
+    ) -> Result<Arc<User>> {
         let Context { authorizer, replica, .. } = &*self.server.context;
         let cache = &self.server.impersonation;
-        cache.adopt(self.server.context.gates());
 
         // The request may be authorized again. That needs the headers, which `impersonated` removes.
         let original_headers = self.head.headers.contains_key("impersonate-user").then(|| self.head.headers.clone());
@@ -91,9 +106,19 @@ impl Exchange {
             began = Instant::now();
         }
 
-        let confirmation = self.confirm_decision(user, provisional, began, &calls, trail);
-        let result = tokio::time::timeout_at(timeouts.request_deadline, confirmation).await.map_err(|_| timed_out())?;
-        Ok(result?)
+        let _span = Span::begin_at(self.span.trace(), "authorization", began);
+        let attributes = self.attributes(user);
+        let decision = if matches!(provisional, Decision::Allow(_)) && !needs_webhook {
+            Ok(provisional)
+        } else {
+            // A webhook's reply or newer state may overturn the provisional decision.
+            let Context { authorizer, replica, .. } = &*self.server.context;
+            let _waiting = meter::waiting(Step::Authorization);
+            let current = Box::pin(authorizer.authorize_current(&attributes, replica, &calls));
+            tokio::time::timeout_at(timeouts.request_deadline, current).await.map_err(|_| timed_out())?
+        };
+        record_decision(&decision, began.elapsed(), trail);
+        Ok(decision?.or_forbidden(&attributes)?)
     }
 
     /// Repeats the impersonation check and the authorization of a request that starts over.
@@ -116,34 +141,6 @@ impl Exchange {
         self.authorize(user, trail, timeouts).await
     }
 
-    /// Makes a provisional decision final, and records it. A webhook's reply or newer state may overturn a provisional denial.
-    async fn confirm_decision(
-        &self,
-        user: &User,
-        provisional: Decision,
-        began: Instant,
-        calls: &Calls,
-        trail: &Trail,
-    ) -> Result<()> {
-        let _span = Span::begin_at(self.span.trace(), "authorization", began);
-        let Context { authorizer, replica, .. } = &*self.server.context;
-        let attributes = self.attributes(user);
-        let decision = match provisional {
-            Decision::Allow(_) if !calls.are_missing() => Ok(provisional),
-            _ => {
-                let _waiting = meter::waiting(Step::Authorization);
-                authorizer.authorize_current(&attributes, replica, calls).await
-            }
-        };
-        METRICS.authorization.count(decision.as_ref().map_or("error", Decision::result), began.elapsed());
-        match &decision {
-            Err(_) | Ok(Decision::Deny(Denial { error: Some(_), .. })) => trail.authorization_failed(),
-            Ok(decision) => trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason()),
-        }
-        trail.took("authorization", began.elapsed());
-        decision?.or_forbidden(&attributes)
-    }
-
     /// What the authorizer is asked about.
     fn attributes<'a>(&'a self, user: &'a User) -> Attributes<'a> {
         self.operations.attributes(user, &self.info, &self.query)
@@ -161,6 +158,16 @@ impl Exchange {
     pub(super) fn access(&self) -> Result<&Access> {
         self.access.as_ref().ok_or_else(ApiError::unauthorized)
     }
+}
+
+/// Records a final authorization decision in the metrics and the audit trail.
+fn record_decision(decision: &Result<Decision>, took: Duration, trail: &Trail) {
+    METRICS.authorization.count(decision.as_ref().map_or("error", Decision::result), took);
+    match decision {
+        Err(_) | Ok(Decision::Deny(Denial { error: Some(_), .. })) => trail.authorization_failed(),
+        Ok(decision) => trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason()),
+    }
+    trail.took("authorization", took);
 }
 
 fn timed_out() -> ApiError {
