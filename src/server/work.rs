@@ -159,7 +159,8 @@ fn reads_many_objects(view: &View, resource: &Resource, info: &RequestInfo) -> b
         (claims @ "resourceclaims.resource.k8s.io", "") => claims,
         _ => "limitranges",
     };
-    let takes_long = |table: &str| kontiki_store::takes_long(view, &format!("{table}/{}/", info.namespace));
+    let takes_long =
+        |table: &str| kontiki_store::takes_long(view, &[table, "/", info.namespace.as_str(), "/"].concat());
     takes_long(other) || takes_long("resourcequotas")
 }
 

@@ -269,11 +269,10 @@ fn too_large(limit: usize) -> ApiError {
 
 /// The key of an object: `table/namespace/name`, or `table/name` for cluster-scoped resources.
 pub fn key(resource: &Resource, namespace: &str, name: &str) -> Key {
-    if resource.namespaced {
-        format!("{}/{namespace}/{name}", resource.table).into()
-    } else {
-        format!("{}/{name}", resource.table).into()
-    }
+    let table: &str = &resource.table;
+    // Unlike `format!`, `join` allocates only once.
+    let key = if resource.namespaced { [table, namespace, name].join("/") } else { [table, name].join("/") };
+    key.into()
 }
 
 /// Validates a name from a request and returns the object's key. Names are path segments, so they can't contain `/` or
@@ -284,15 +283,13 @@ pub fn checked_key(resource: &Resource, namespace: &str, name: &str) -> Result<K
     }
     let problems = match name {
         "." | ".." => format!("may not be '{name}'"),
+        _ if !name.contains(['/', '%']) => return Ok(key(resource, namespace, name)),
         _ => {
             let found = ['/', '%'].into_iter().filter(|c| name.contains(*c));
             found.map(|c| format!("may not contain '{c}'")).collect::<Vec<_>>().join(";")
         }
     };
-    if !problems.is_empty() {
-        return Err(ApiError::bad_request(format!("Name parameter invalid: {}: {problems}", go_quote(name))));
-    }
-    Ok(key(resource, namespace, name))
+    Err(ApiError::bad_request(format!("Name parameter invalid: {}: {problems}", go_quote(name))))
 }
 
 /// Whether decoding all records with this prefix takes long, because they are many or large.

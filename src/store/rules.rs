@@ -75,7 +75,7 @@ const ALL_PERMISSIONS_MARKER: &str = "_rules/permissions/all";
 const CHURN_QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 fn limit_ranges_marker(namespace: &str) -> Key {
-    format!("_rules/limitranges/{namespace}").into()
+    ["_rules/limitranges/", namespace].concat().into()
 }
 
 /// Namespaces share 256 markers, which are never deleted. A marker that went away with its namespace would look unchanged to a

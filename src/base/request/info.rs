@@ -89,10 +89,11 @@ const NAMESPACE_SUBRESOURCES: &[&str] = &["status", "finalize"];
 impl RequestInfo {
     /// Parses a request. Never fails: a path that names no resource is a non-resource request.
     pub fn read(method: &Method, path: &str, query: &super::Query) -> RequestInfo {
-        let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy().into_owned();
+        let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+        let method_name = || method.as_str().to_ascii_lowercase();
         let mut info = RequestInfo {
             verb: Verb::Other,
-            verb_name: method.as_str().to_ascii_lowercase(),
+            verb_name: String::new(),
             is_resource: false,
             group: String::new(),
             version: String::new(),
@@ -105,11 +106,12 @@ impl RequestInfo {
             everywhere: false,
             watch_path: false,
             selectors: Selectors::default(),
-            path: decoded.clone(),
+            path: String::from(&*decoded),
         };
 
         // Decoding comes first, so an escaped slash separates segments, too. Only slashes at the end are ignored.
-        let parts: Vec<&str> = decoded.trim_end_matches('/').splitn(MAX_SEGMENTS + 1, '/').skip(1).collect();
+        let mut parts: Vec<&str> = Vec::with_capacity(MAX_SEGMENTS);
+        parts.extend(decoded.trim_end_matches('/').splitn(MAX_SEGMENTS + 1, '/').skip(1));
         let segments = match parts.as_slice() {
             ["api", version, rest @ ..] if !rest.is_empty() => {
                 info.version = (*version).to_owned();
@@ -120,15 +122,13 @@ impl RequestInfo {
                 info.version = (*version).to_owned();
                 rest
             }
-            _ => return info,
+            _ => return RequestInfo { verb_name: method_name(), ..info },
         };
         info.is_resource = true;
         info.read_resource_path(segments);
 
         info.verb = info.resource_verb(method, query);
-        if info.verb != Verb::Other {
-            info.verb_name = info.verb.name().to_owned();
-        }
+        info.verb_name = if info.verb == Verb::Other { method_name() } else { info.verb.name().to_owned() };
         // Deprecated watch paths ignore selectors.
         if matches!(info.verb, Verb::List | Verb::Watch | Verb::DeleteCollection) && !info.watch_path {
             let text = |name: &str| query.get(name).filter(|text| text.len() <= MAX_SELECTOR_BYTES).unwrap_or_default();
