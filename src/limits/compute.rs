@@ -212,10 +212,15 @@ pub fn decide<T>(table: &str, decision: impl FnOnce() -> T) -> T {
         return decision();
     }
 
+    let began = Instant::now();
     let cpu_time_before = cpu_time();
     let outcome = decision();
-    let took = cpu_time().saturating_sub(cpu_time_before);
+    // The CPU clock needs a system call, and the wall clock rules out nearly all decisions.
+    if began.elapsed() < LENGTHY_CPU_TIME / 2 {
+        return outcome;
+    }
 
+    let took = cpu_time().saturating_sub(cpu_time_before);
     if took > LENGTHY_CPU_TIME
         && let Some(pool) = Pool::current()
     {
@@ -341,6 +346,7 @@ mod tests {
             while cpu_time() - cpu_time_before <= LENGTHY_CPU_TIME {}
         };
         decide("short", || ());
+        decide("short", || std::thread::sleep(2 * LENGTHY_CPU_TIME));
         request("pooled", 0, async move { decide("pooled", work) }).await;
         decide("long", work);
         assert_eq!(["short", "pooled", "long"].map(is_lengthy), [false, false, true]);

@@ -6,8 +6,8 @@
 //! All accounts of a tenant draw on the same share. So that a runaway account doesn't lock out its siblings needlessly, *small*
 //! accounts are exempt until 90% of the capacity is in use. From then on, having more accounts gains a tenant nothing.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -68,8 +68,8 @@ impl Capacity {
 #[derive(Debug, Default)]
 pub struct Usage {
     total: usize,
-    by_tenant: HashMap<Owner, usize>,
-    by_account: HashMap<Owner, usize>,
+    by_tenant: BTreeMap<Owner, usize>,
+    by_account: BTreeMap<Owner, usize>,
 }
 
 impl Usage {
@@ -99,7 +99,7 @@ impl Usage {
     }
 }
 
-fn subtract(amounts: &mut HashMap<Owner, usize>, owner: Owner, amount: usize) {
+fn subtract(amounts: &mut BTreeMap<Owner, usize>, owner: Owner, amount: usize) {
     if let Entry::Occupied(mut held) = amounts.entry(owner) {
         *held.get_mut() -= amount;
         if *held.get() == 0 {

@@ -303,7 +303,7 @@ impl State {
             self.records -= 1;
             self.bytes -= previous.weight();
             self.hash = self.hash.wrapping_sub(previous.hash());
-            let now = self.get(key.as_str()).and_then(Kept::expires_at);
+            let now = record.as_ref().and_then(Kept::expires_at);
             if let Some(at) = previous.expires_at().filter(|at| now != Some(*at)) {
                 self.expiry.remove(&(at, key));
             }

@@ -81,8 +81,9 @@ impl Exchange {
         let _span = Span::begin(self.span.trace(), "priority and fairness");
         let _waiting = meter::waiting(Step::Queue);
         let seat = self.server.fairness.enter(call, width, queue_timeout).await;
-        self.time_waited += began.elapsed();
-        self.trail.iter().for_each(|trail| trail.took("apf-queue-wait", began.elapsed()));
+        let waited = began.elapsed();
+        self.time_waited += waited;
+        self.trail.iter().for_each(|trail| trail.took("apf-queue-wait", waited));
         seat.map(Some)
     }
 

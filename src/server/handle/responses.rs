@@ -23,7 +23,7 @@ const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 impl Exchange {
     /// `origin` is the request's `Origin` header, if CORS allows it.
     pub(super) fn add_common_headers(&self, origin: Option<HeaderValue>, headers: &mut HeaderMap) {
-        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
+        headers.entry(CACHE_CONTROL).or_insert_with(|| HeaderValue::from_static("no-cache, private"));
         add_audit_id_and_date(headers, self.audit_id.clone(), Timestamp::now());
         self.server.browser_headers.add(origin, headers);
         health::name_cluster(&self.info.path, self.server.context.replica.cluster(), headers);
