@@ -364,10 +364,11 @@ impl ClusterView<'_> {
                 }
                 self.check_has_entry(*id, self.metrics.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES))?;
                 // A witness can catch up only a replica that can decrypt its entries. The key is in the log before the
-                // membership entry that added the witness.
+                // membership entry that added the witness. A new witness needs that entry too, because it can't skip its
+                // backlog while the voters change.
                 let key_index = self.metrics.membership_config.log_id().map_or(0, |id| id.index);
                 if is_witness(*id) {
-                    voters.iter().try_for_each(|replica| self.check_has_entry(*replica, key_index))?;
+                    voters.iter().chain([id]).try_for_each(|member| self.check_has_entry(*member, key_index))?;
                 } else if voters.iter().copied().any(is_witness) {
                     self.check_has_entry(*id, key_index)?;
                 }

@@ -260,7 +260,12 @@ impl Cluster {
     fn replace_member(&mut self) -> Result<(), String> {
         let at = self.rng.random_range(0..=WITNESS);
         self.write_backlog()?;
+        let last_index = |member: &Replica| member.status().last_log_index;
+        let backlog_end = self.ask(self.leader(), last_index);
         self.rejoin(at, usize::from(at == 0))?;
+        if self.ask(at, last_index) < backlog_end {
+            return Err("the new member votes before it has caught up".into());
+        }
         self.until_healthy()?;
         self.fail_box(FAILOVER_MILLIS)
     }
