@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use kontiki_api::codec::partial::without_managed_fields;
+use kontiki_api::codec::partial::{may_have_member, without_managed_fields};
 use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::kinds::core::pods::references;
 use kontiki_api::object::Fields;
@@ -231,6 +231,11 @@ fn fingerprint(pod: &[u8]) -> Result<Option<u64>, serde_json::Error> {
     struct Status {
         resource_claim_statuses: Option<Value>,
         extended_resource_claim_status: Option<Value>,
+    }
+
+    // Every replica sees every new pod, and most are created unbound.
+    if !may_have_member(pod, "nodeName") {
+        return Ok(None);
     }
     let Pod { metadata, spec, status } = serde_json::from_slice(pod)?;
     let Some(node) = spec.node_name.filter(|name| name != "") else { return Ok(None) };

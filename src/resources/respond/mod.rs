@@ -70,6 +70,9 @@ pub fn encode(request: &Request, answer: Result<Answer<Kept>>, connection: &Arc<
 
 /// Adds the warnings as headers.
 pub fn warn(response: &mut Response<Body>, warnings: &[String]) {
+    if warnings.is_empty() {
+        return;
+    }
     for text in sanitize_warnings(warnings) {
         if let Ok(value) = HeaderValue::from_bytes(warning_header(&text).as_bytes()) {
             response.headers_mut().append(WARNING, value);

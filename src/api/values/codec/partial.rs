@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use memchr::memmem;
 use serde_json::{Map, Value};
 
 use super::json::{Parser, Result, Step};
@@ -40,6 +41,13 @@ pub fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
         Some([before, b"[]", parser.rest()].concat())
     };
     cut().map_or(json.into(), Cow::Owned)
+}
+
+/// Whether stored JSON may have a member with this name at any depth. This is much faster than parsing. The name must
+/// need no escapes.
+#[doc(hidden)]
+pub fn may_have_member(json: &[u8], name: &str) -> bool {
+    memmem::find_iter(json, name).any(|at| json[..at].ends_with(b"\"") && json[at + name.len()..].starts_with(b"\""))
 }
 
 /// Enters the object at the parser's position, and stops before the value of its member `name`. Returns false if
@@ -112,6 +120,12 @@ mod tests {
             assert_eq!(found(none).unwrap(), "[]", "{none}");
         }
         assert_eq!([r#"{"metadata":{"labels":{"a":1}}}"#, r#"{"metadata":{"na"#].map(found), [None, None]);
+    }
+
+    #[test]
+    fn only_whole_names_may_be_members() {
+        assert!(may_have_member(br#"{"f:node":{},"spec":{"node" : "a"}}"#, "node"));
+        assert!(!may_have_member(br#"{"f:node":{},"nodes":"spec.node"}"#, "node"));
     }
 
     #[test]
