@@ -5,6 +5,7 @@
 //! - If a replica knows that its cluster has a witness, no witness's history affects it beyond its next restart.
 //! - A removed member's evidence doesn't count, with the exceptions in [`Knowledge::trusts_evidence`].
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use kontiki_storage::LogPosition;
@@ -70,7 +71,7 @@ impl Knowledge {
         if peer.hello.cluster != self.cluster {
             IdentityVerdict::OtherCluster { must_stop: self.yields_to_cluster_of(peer) }
         } else if peer.hello.node == self.node {
-            IdentityVerdict::SameMember { must_stop: peer.process != self.process && peer.uptime > self.uptime }
+            IdentityVerdict::SameMember { must_stop: self.yields_to_copy(peer) }
         } else {
             IdentityVerdict::OtherMember
         }
@@ -102,6 +103,17 @@ impl Knowledge {
             peer_was_removed,
             required: self.required_entry(theirs, can_fence),
         })
+    }
+
+    /// The younger of two processes stops. The peer's uptime is outdated by the network delay, so two processes that
+    /// started together would each consider itself the older one. The lower process ID therefore gets 1 % more uptime.
+    fn yields_to_copy(&self, peer: &Introduction) -> bool {
+        let with_bonus = |uptime: Duration| uptime.saturating_add(uptime / 100);
+        match self.process.cmp(&peer.process) {
+            Ordering::Less => with_bonus(self.uptime) < peer.uptime,
+            Ordering::Equal => false,
+            Ordering::Greater => self.uptime < with_bonus(peer.uptime),
+        }
     }
 
     fn yields_to_cluster_of(&self, peer: &Introduction) -> bool {
@@ -220,6 +232,8 @@ mod tests {
         let copy: Change = |_, peer| peer.hello.node = OWN;
         let older: Change = |_, peer| peer.uptime *= 2;
         let same_process: Change = |own, peer| peer.process = own.process;
+        let delayed: Change = |_, peer| peer.uptime -= Duration::from_millis(100);
+        let lower_process: Change = |own, peer| peer.process = own.process - 1;
         let table: &[(&[Change], IdentityVerdict)] = &[
             (&[ahead, older], OtherMember),
             (&[stranger], OtherCluster { must_stop: false }),
@@ -232,6 +246,8 @@ mod tests {
             (&[stranger, ahead, REMOVED_NAME, rejoined], OtherCluster { must_stop: true }),
             (&[stranger, ahead, REMOVED_NAME, TWO_VOTERS], OtherCluster { must_stop: true }),
             (&[copy], SameMember { must_stop: false }),
+            (&[copy, delayed], SameMember { must_stop: false }),
+            (&[copy, delayed, lower_process], SameMember { must_stop: true }),
             (&[copy, older], SameMember { must_stop: true }),
             (&[copy, older, same_process], SameMember { must_stop: false }),
         ];
