@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use kontiki_storage::{Kept, level};
 use rand::Rng;
 
 use super::{Cluster, Epilogue, Node, RECOVERY_MILLIS};
 use crate::offline::recover::Survivor;
 use crate::offline::restore::{FirstReplica, restore};
+use crate::replica::Replica;
 use crate::simulation::disk::Disk;
 use crate::simulation::host::Host;
 
@@ -28,7 +30,7 @@ impl Cluster {
             }
             self.step()?;
         }
-        let (revision, hash) = replica.store().state_hash();
+        let (revision, hash) = state_of(&replica);
         let mut archive = replica.archive(0, "");
         drop(replica);
         match self.plan.epilogue {
@@ -69,7 +71,6 @@ impl Cluster {
         node.config.initial_cluster = Vec::new();
         node.config.invitation = None;
         let found @ (found_revision, found_hash) = self.run_alone(at)?;
-        // The recovered replica may write its feature level.
         if found_hash != hash || found_revision < revision + SKIPPED_REVISIONS {
             return Err(format!("the new cluster has state {found:?} instead of {hash:016x} at {revision}"));
         }
@@ -87,11 +88,18 @@ impl Cluster {
             if let Some(leader) =
                 leader.filter(|leader| leader.log().last().map(|id| id.index) == applied(&self.nodes[at]))
             {
-                return Ok(leader.store().state_hash());
+                return Ok(state_of(leader));
             }
         }
         Err(format!("the new cluster has no leader:\n{}", self.describe()))
     }
+}
+
+/// The revision, and the hash of all records but the feature level. A replica raises that level once it is rid of older
+/// members.
+fn state_of(replica: &Replica) -> (u64, u64) {
+    let view = replica.store().view();
+    (view.revision(), view.hash().wrapping_sub(view.kept(level::KEY).map_or(0, Kept::hash)))
 }
 
 fn applied(node: &Node) -> Option<u64> {
