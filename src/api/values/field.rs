@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::features::Gates;
 use crate::rules::diff::Change;
+use crate::rules::meta::is_printable;
 use crate::schema::{Node, Type};
 
 /// The path of a field, such as `spec.containers[0].ports[1].name`. It doesn't allocate until it is printed.
@@ -261,8 +262,10 @@ pub fn go_quote(text: &str) -> String {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '\u{b}' => out.push_str("\\v"),
-            c if (c as u32) < 0x20 || c as u32 == 0x7f => out.push_str(&format!("\\x{:02x}", c as u32)),
-            c => out.push(c),
+            _ if is_printable(c) => out.push(c),
+            ..='\x7f' => out.push_str(&format!("\\x{:02x}", u32::from(c))),
+            '\u{80}'..='\u{ffff}' => out.push_str(&format!("\\u{:04x}", u32::from(c))),
+            _ => out.push_str(&format!("\\U{:08x}", u32::from(c))),
         }
     }
     out.push('"');
@@ -614,6 +617,11 @@ impl fmt::Display for Errors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quotes_escape_all_unprintable_characters() {
+        assert_eq!(go_quote("é 日\x7f\u{85}\u{2028}\u{e0001}"), r#""é 日\x7f\u0085\u2028\U000e0001""#);
+    }
 
     #[test]
     fn errors_beyond_the_limit_are_counted() {

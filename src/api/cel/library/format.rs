@@ -1,9 +1,6 @@
 //! `'…'.format([…])`, and the named formats for `format.NAME().validate(…)`.
 
 use std::fmt::Write;
-use std::sync::LazyLock;
-
-use regex::{Captures, Regex};
 
 use super::{list_of, no_overload, text_of};
 use crate::functions::Outcome;
@@ -323,8 +320,8 @@ fn format_string(value: &Value<'_>, work: &mut Work) -> Result<String, RunError>
 /// Formats a value inside a list or map.
 fn format_nested(value: &Value<'_>, work: &mut Work) -> Result<String, RunError> {
     Ok(match value {
-        Value::Text(text) => quoted(text),
-        Value::Bytes(_) => format!("b{}", quoted(&format_string(value, work)?)),
+        Value::Text(text) => go_quote(text),
+        Value::Bytes(_) => format!("b{}", go_quote(&format_string(value, work)?)),
         Value::Double(number) if number.is_finite() => format!("{number:.6}"),
         Value::Double(number) => format!("\"{}\"", kontiki_values::go::number::print_float(*number)),
         Value::Duration(_) => format!("duration(\"{value}\")"),
@@ -334,17 +331,6 @@ fn format_nested(value: &Value<'_>, work: &mut Work) -> Result<String, RunError>
         }
         _ => format_string(value, work)?,
     })
-}
-
-/// Quotes a text as Go's `%q` does, which also escapes the characters beyond ASCII that aren't printable.
-fn quoted(text: &str) -> String {
-    static UNPRINTABLE: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}--\x20]").expect("categories of Unicode"));
-    let escape = |found: &Captures<'_>| match found[0].chars().next().map_or(0, u32::from) {
-        code @ ..=0xffff => format!("\\u{code:04x}"),
-        code => format!("\\U{code:08x}"),
-    };
-    UNPRINTABLE.replace_all(&go_quote(text), escape).into_owned()
 }
 
 #[cfg(test)]
