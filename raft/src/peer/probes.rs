@@ -5,6 +5,7 @@
 //! refuse only new connections.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -121,6 +122,7 @@ impl Peers {
             tokio::select! {
                 biased;
                 () = self.expect_prompt(id, answer) => {}
+                () = self.replace_bulk_after_control(id), if lane == Lane::Bulk => {}
                 _ = async { tokio::join!(self.count_silence(id, lane), self.replace_silent(id, lane, &mut replacements)) } => {}
             }
             if lane == Lane::Control && self.get(id).is_some() {
@@ -172,6 +174,23 @@ impl Peers {
         loop {
             if self.silent_step(id, lane).await { health.waited(id, lane, STEP) } else { health.answered(id, lane) }
         }
+    }
+
+    /// Replaces the bulk connection once the control lane has reconnected, because an outage usually breaks both. This
+    /// doesn't wait for the bulk lane's silence, which isn't counted during an outage. Never returns.
+    async fn replace_bulk_after_control(&self, id: NodeId) {
+        let connection = |lane| self.get(id)?.link(lane).current().as_ref().map(Arc::downgrade);
+        if let Some((control, bulk)) = connection(Lane::Control).zip(connection(Lane::Bulk)) {
+            while connection(Lane::Control).is_none_or(|current| current.ptr_eq(&control)) {
+                sleep(STEP).await;
+            }
+            if connection(Lane::Bulk).is_some_and(|current| current.ptr_eq(&bulk))
+                && let Some(peer) = self.get(id)
+            {
+                peer.replace(Lane::Bulk).await;
+            }
+        }
+        pending().await
     }
 
     /// Replaces the lane's connection whenever it has been silent for too long. Never returns.
