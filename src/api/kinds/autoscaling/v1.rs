@@ -10,7 +10,8 @@ use kontiki_patch::conform::conform;
 use kontiki_values::codec::escape_html;
 use kontiki_values::field::Raw;
 use kontiki_values::object::Fields;
-use kontiki_values::schema::builtin;
+use kontiki_values::release::Release;
+use kontiki_values::schema;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
@@ -324,8 +325,11 @@ pub fn to_v1(object: &mut Value) {
 }
 
 /// Decodes the value of an annotation as a field of v2. An annotation with values of the wrong types is ignored.
+///
+/// Uses the newest schema. Fields that the served Kubernetes version lacks are dropped when the object is canonicalized.
 fn conform_to_v2([part, field]: [&str; 2], mut value: Value) -> Option<Value> {
-    let node = builtin().kind("autoscaling", "v2", "HorizontalPodAutoscaler")?.field(part)?.field(field)?;
+    let node =
+        schema::of(Release::NEWEST).kind("autoscaling", "v2", "HorizontalPodAutoscaler")?.field(part)?.field(field)?;
     conform(node, &mut value).ok().map(|_| value)
 }
 
@@ -422,6 +426,22 @@ mod tests {
         to_v1(&mut scaler);
         to_v2(&mut scaler);
         assert_eq!(scaler["spec"]["metrics"], metrics);
+    }
+
+    #[test]
+    fn observed_generation_of_a_condition_survives_v1_since_1_37() {
+        let conditions = json!([{"type": "AbleToScale", "status": "True", "observedGeneration": 3}]);
+        let mut scaler =
+            json!({"apiVersion": "autoscaling/v2", "spec": {"maxReplicas": 3}, "status": {"conditions": conditions}});
+        to_v1(&mut scaler);
+        to_v2(&mut scaler);
+
+        for (release, expected) in [(Release::V1_36, None), (Release::V1_37, Some(3))] {
+            let node = schema::of(release).kind("autoscaling", "v2", "HorizontalPodAutoscaler").unwrap();
+            let mut stored = scaler.clone();
+            kontiki_values::codec::canonical::canonicalize(node, &mut stored);
+            assert_eq!(stored["status"]["conditions"][0].int_at(&["observedGeneration"]), expected);
+        }
     }
 
     /// Creates an autoscaler in v1, and returns its spec and its errors.
