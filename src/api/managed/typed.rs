@@ -221,7 +221,8 @@ fn collapse_at(shape: Shape<'_>, owned: &mut Set, changed: &Set) {
     }
 }
 
-/// Removes fields from an object. Maps and lists that become empty stay, because they have another owner.
+/// Removes fields from an object. Maps and lists that become empty stay, because they have another owner. A nullable map
+/// becomes null instead, which is valid even if the map has required fields.
 pub fn remove(node: Node<'_>, value: &mut Value, fields: &Set) {
     remove_at(Shape::Typed(node), value, fields);
 }
@@ -236,9 +237,12 @@ fn remove_at(shape: Shape<'_>, value: &mut Value, fields: &Set) {
         }
         None => true,
     };
-    match (shape.form(Some(value)), value) {
-        (Form::Map, Value::Object(map)) => {
-            map.retain(|name, value| keep(shape.member_shape(name), &field(name), value))
+    match (shape.form(Some(value)), &mut *value) {
+        (Form::Map, Value::Object(map)) if !map.is_empty() => {
+            map.retain(|name, value| keep(shape.member_shape(name), &field(name), value));
+            if map.is_empty() && matches!(shape, Shape::Typed(node) if node.def().nullable) {
+                *value = Value::Null;
+            }
         }
         (Form::List, Value::Array(list)) => list.retain_mut(|value| keep(shape.item(), &shape.element(value), value)),
         (Form::AtomicMap, Value::Object(map)) => map.clear(),

@@ -3,6 +3,7 @@
 mod admission;
 mod advisories;
 mod aggregation;
+mod apply;
 mod defaults;
 mod derived;
 mod differential;
