@@ -30,7 +30,7 @@ impl Cluster {
             }
             self.step()?;
         }
-        let (revision, hash) = state_of(&replica);
+        let before = StateSummary::of(&replica);
         let mut archive = replica.archive(0, "");
         drop(replica);
         match self.plan.epilogue {
@@ -70,15 +70,16 @@ impl Cluster {
         let node = &mut self.nodes[at];
         node.config.initial_cluster = Vec::new();
         node.config.invitation = None;
-        let found @ (found_revision, found_hash) = self.run_alone(at)?;
-        if found_hash != hash || found_revision < revision + SKIPPED_REVISIONS {
-            return Err(format!("the new cluster has state {found:?} instead of {hash:016x} at {revision}"));
+        let after = self.run_alone(at)?;
+        let has_all_records = after.hash == before.hash && after.level >= before.level;
+        if !has_all_records || after.revision < before.revision + SKIPPED_REVISIONS {
+            return Err(format!("the new cluster has {after:?} instead of {before:?}"));
         }
         Ok(())
     }
 
-    /// Runs only this replica until it leads, and returns its revision and hash.
-    fn run_alone(&mut self, at: usize) -> Result<(u64, u64), String> {
+    /// Runs only this replica until it leads, and returns its state.
+    fn run_alone(&mut self, at: usize) -> Result<StateSummary, String> {
         let end = self.network.now() + RECOVERY_MILLIS;
         self.nodes[at].start(&self.network, at);
         while self.network.now() < end {
@@ -88,18 +89,33 @@ impl Cluster {
             if let Some(leader) =
                 leader.filter(|leader| leader.log().last().map(|id| id.index) == applied(&self.nodes[at]))
             {
-                return Ok(state_of(leader));
+                return Ok(StateSummary::of(leader));
             }
         }
         Err(format!("the new cluster has no leader:\n{}", self.describe()))
     }
 }
 
-/// The revision, and the hash of all records but the feature level. A replica raises that level once it is rid of older
-/// members.
-fn state_of(replica: &Replica) -> (u64, u64) {
-    let view = replica.store().view();
-    (view.revision(), view.hash().wrapping_sub(view.kept(level::KEY).map_or(0, Kept::hash)))
+/// What a recovery must preserve.
+#[derive(Debug)]
+struct StateSummary {
+    revision: u64,
+    /// The feature level, which a replica raises once it is rid of older members.
+    level: u32,
+    /// The hash of all other records.
+    hash: u64,
+}
+
+impl StateSummary {
+    fn of(replica: &Replica) -> StateSummary {
+        let view = replica.store().view();
+        let level_hash = view.kept(level::KEY).map_or(0, Kept::hash);
+        StateSummary {
+            revision: view.revision(),
+            level: replica.store().level(),
+            hash: view.hash().wrapping_sub(level_hash),
+        }
+    }
 }
 
 fn applied(node: &Node) -> Option<u64> {
