@@ -21,11 +21,12 @@ use kontiki_pki::x509::Certificate;
 use rustls::ServerConfig;
 use tokio::signal::unix::Signal;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep_until, timeout};
 
 use super::bootstrap::{self, Scope};
 use super::loops::MAX_STALL;
 use super::pki::{Pki, record_expiration};
+use super::ticks;
 use kontiki_operations::Server;
 use kontiki_operations::keys::{self, InUse};
 use kontiki_server::config::Config;
@@ -304,7 +305,7 @@ impl FileVersion {
 /// Waits until a file's version differs from its entry in `seen`, and updates `seen`.
 async fn changed(files: &[PathBuf], seen: &mut Vec<Option<FileVersion>>) {
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep_until(ticks::next(POLL_INTERVAL)).await;
         let files = files.to_vec();
         let versions = move || files.iter().map(|path| FileVersion::of(path)).collect::<Vec<_>>();
         // The files may be on a mount that hangs.

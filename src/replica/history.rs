@@ -10,10 +10,12 @@ use kontiki_history::{DIRECTORY, History, Options};
 use kontiki_raft::Replica;
 use kontiki_storage::Encryption;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use kontiki_operations::history::Backup;
 use kontiki_server::config::Config;
+
+use super::ticks;
 
 const MAX_BYTES: u64 = 1 << 30;
 /// The history takes at most 1/20 of its file system.
@@ -94,7 +96,7 @@ pub(super) async fn maintain(history: Arc<History>, replica: Replica, is_opened:
             }
             Err(error) => tracing::error!(%error, "failed to write to the change history"),
         }
-        drop(timeout(INTERVAL, history.tap().filling()).await);
+        drop(timeout_at(ticks::next(INTERVAL), history.tap().filling()).await);
     }
 }
 

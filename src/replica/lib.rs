@@ -35,6 +35,7 @@ mod start;
 mod target;
 mod theft_markers;
 pub mod threads;
+mod ticks;
 mod virtual_ip;
 pub mod witness;
 

@@ -16,9 +16,10 @@ use kontiki_raft::Replica;
 use kontiki_storage::Store;
 use kontiki_store::quota::{EXHAUSTED, Pressure, Quota};
 use tikv_jemalloc_ctl::{Access, AsName};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::loops::WRITE_TIMEOUT;
+use super::ticks;
 use kontiki_operations::Server;
 use kontiki_operations::settings::Published;
 use kontiki_resources::versions;
@@ -68,7 +69,7 @@ pub async fn govern(server: Arc<Server>) {
             }
         }
         match reading.level {
-            Level::Ample => drop(timeout(MAX_STEP_INTERVAL, footprint.alarm()).await),
+            Level::Ample => drop(timeout_at(ticks::next(MAX_STEP_INTERVAL), footprint.alarm()).await),
             Level::Short | Level::Exhausted => sleep(MIN_STEP_INTERVAL).await,
         }
     }

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use kontiki_raft::Replica;
 use kontiki_storage::Outcome;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::memory::Monitor;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::release::Follower;
 use super::settings::InForce;
+use super::ticks;
 use kontiki_operations::Server;
 use kontiki_operations::settings::{Difference, Published, shown};
 use kontiki_resources::release::stored;
@@ -74,7 +75,7 @@ impl RecordWriter {
         let mut compared_revision = 0;
         let mut compared_at = Instant::now();
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep_until(ticks::next(CHECK_INTERVAL)).await;
             kontiki_base::tasks::progress(super::loops::MAX_STALL);
             if let Err(error) = follower.step().await {
                 return error;

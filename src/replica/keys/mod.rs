@@ -31,12 +31,13 @@ use kontiki_store::encryption::DataKeys;
 use kontiki_store::rules::REVOCATIONS;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::leader::Leader;
 use super::certificates::Reloader;
 use super::checks::diagnostics::DiagnosticsCollector;
 use super::loops::{MAX_STALL, change_of};
+use super::ticks;
 use kontiki_operations::Server;
 use kontiki_operations::keys::authenticators::Reporter;
 use kontiki_operations::keys::revocations::SIGNING_REQUESTS;
@@ -142,8 +143,8 @@ impl Follower {
                 holders::forget_unused(&server);
             }
             // Retry slowly while there is a problem.
-            let _ =
-                timeout(if is_busy && self.problem.is_none() { BUSY_INTERVAL } else { IDLE_INTERVAL }, change).await;
+            let interval = if is_busy && self.problem.is_none() { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            let _ = timeout_at(ticks::next(interval), change).await;
         }
     }
 

@@ -13,10 +13,11 @@ use kontiki_storage::{Compacted, Cursor, Key, Outcome, Record, Revision};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use self::cleanup::Cleanup;
 use super::{TICK, WRITE_TIMEOUT, change_of};
+use crate::ticks;
 use kontiki_operations::Server;
 use kontiki_resources::registry::DEFINITIONS;
 
@@ -100,7 +101,7 @@ impl Definitions {
 
             let Ok(()) = self.catch_up(&mut cursor) else { return Ok(()) };
             if self.queue.is_empty() {
-                let _ = timeout(TICK, change).await;
+                let _ = timeout_at(ticks::next(TICK), change).await;
                 if !self.cleanups.is_empty() {
                     sleep(CLEAN_UP_INTERVAL).await;
                 }

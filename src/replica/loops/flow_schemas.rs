@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::{TICK, WRITE_TIMEOUT, change_of};
+use crate::ticks;
 use kontiki_operations::Server;
 
 const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io";
@@ -89,7 +90,7 @@ pub async fn keep(server: Arc<Server>) {
     let mut updates = RecentUpdates::default();
     loop {
         // A replica can become the leader without a new revision.
-        if tokio::time::timeout(TICK, change).await.is_ok() {
+        if tokio::time::timeout_at(ticks::next(TICK), change).await.is_ok() {
             tokio::time::sleep(BATCH_INTERVAL).await;
         }
         change = change_of(&tables);

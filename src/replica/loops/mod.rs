@@ -21,12 +21,13 @@ use kontiki_api::features::Gate;
 use kontiki_api::time::unix_now;
 use kontiki_base::tasks;
 use kontiki_storage::{Condition, News, Transaction, Write};
-use tokio::time::{Duration, Instant, MissedTickBehavior};
+use tokio::time::{Duration, Instant, sleep_until};
 
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use crate::bootstrap::{self, Scope};
+use crate::ticks;
 use kontiki_operations::{Server, status, top};
 use kontiki_resources::versions;
 use kontiki_server::config::Snapshots;
@@ -94,15 +95,15 @@ where
 
 /// Runs the tasks of the leader. On other replicas they are idle.
 async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut due = Instant::now();
     let mut endpoints = endpoints::Reconciler::default();
     let mut bootstrapped = Instant::now();
     let mut addresses = 0;
     let ranges_changed = || server.context.replica.store().view().changed("servicecidrs.networking.k8s.io");
     let mut ranges = ranges_changed();
     loop {
-        ticks.tick().await;
+        sleep_until(due).await;
+        due = ticks::next(TICK);
         tasks::progress(MAX_STALL);
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             endpoints = endpoints::Reconciler::default();
