@@ -24,7 +24,7 @@ use crate::model::types::{NodeId, Vote};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-const CONTROL_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: Duration::from_secs(15) };
+const CONTROL_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: Duration::from_secs(30) };
 /// The limit is below the time after which TCP would send a keepalive.
 const BULK_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: Duration::from_secs(55) };
 /// The time in which the regular probes find a fault after a late answer: a second until the next one may start, and
