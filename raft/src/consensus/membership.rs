@@ -149,6 +149,13 @@ impl Manager {
             nodes: metrics.membership_config.nodes().collect(),
             peers: &self.0.route.peers,
         };
+        // Otherwise the witness could skip past the learner between `decide` and the new membership.
+        let _promotion = match operation {
+            Operation::Promote { name } => {
+                cluster.member_named(name).map(|(id, _)| cluster.peers.local().skips.begin_promotion(*id))
+            }
+            _ => None,
+        };
         let change = match cluster.decide(operation) {
             Ok(change) => change,
             Err(refusal) => return Step::Refused(refusal),

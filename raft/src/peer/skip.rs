@@ -5,7 +5,8 @@
 //!
 //! - The skip point is committed, and every voting replica has fsynced it (`fsynced`). So a witness that leads right
 //!   after a skip can still catch up each of them, even one that doesn't know yet that the point is committed.
-//! - Nothing is skipped while the voters change. A learner is promoted only once it has what the witness has skipped.
+//! - Nothing is skipped while the voters change. A learner is promoted only once it has what the witness has skipped, and
+//!   limits the skip point from that check on.
 //! - The witness gets the membership and the terms that it would have after applying the entries, so it detects the same
 //!   forks and removals.
 //! - Nothing answers for the witness. Appends that a skip covers are sent without their entries (`appends`), so each
@@ -71,7 +72,7 @@ pub(crate) struct SkipFacts {
     pub(crate) applied: u64,
     /// The index of the last applied membership.
     pub(crate) membership_index: u64,
-    /// The voting replicas of that membership. In a joint configuration, the old ones.
+    /// The voting replicas of that membership, and one that is being promoted. In a joint configuration, the old ones.
     pub(crate) replicas: BTreeSet<NodeId>,
     /// Whether that membership is joint, or the log has a later one with other voters.
     pub(crate) are_voters_changing: bool,
@@ -113,11 +114,12 @@ impl Local {
         membership.get_node(&id)?;
         let voters = membership.membership().get_joint_config();
         let newest = self.skips.membership();
+        let current_and_future_voters = voters.first()?.iter().copied().chain(self.skips.promoting());
         let facts = SkipFacts {
             level: self.skip_level(),
             applied,
             membership_index: membership.log_id().as_ref()?.index,
-            replicas: voters.first()?.iter().copied().filter(|id| !is_witness(*id)).collect(),
+            replicas: current_and_future_voters.filter(|id| !is_witness(*id)).collect(),
             are_voters_changing: voters.len() > 1 || newest.membership().get_joint_config() != voters,
             fsynced: self.fsynced.indexes(),
         };

@@ -6,6 +6,8 @@ use parking_lot::Mutex;
 
 use crate::model::identity::is_witness;
 use crate::model::types::{LogId, NodeId, StoredMembership};
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 /// A replica's record of the witness's skips.
 #[derive(Default)]
@@ -16,6 +18,17 @@ struct SkipState {
     /// The last membership in the log, which may be uncommitted.
     membership: Arc<StoredMembership>,
     witness: Option<WitnessProgress>,
+    /// The learner that this leader is promoting.
+    promoting: Option<NodeId>,
+}
+
+/// Makes a learner limit the skip point as a voting replica does, until this guard is dropped.
+pub(crate) struct PromotionGuard<'a>(&'a Skips);
+
+impl Drop for PromotionGuard<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().promoting = None;
+    }
 }
 
 #[derive(Default)]
@@ -41,6 +54,19 @@ impl Skips {
 
     pub(super) fn membership(&self) -> Arc<StoredMembership> {
         self.0.lock().membership.clone()
+    }
+
+    pub(crate) fn begin_promotion(&self, learner: NodeId) -> PromotionGuard<'_> {
+        self.0.lock().promoting = Some(learner);
+        PromotionGuard(self)
+    }
+
+    pub(super) fn promoting(&self) -> Option<NodeId> {
+        #[cfg(test)]
+        if Host::has_bug(Bug::SkipsDuringPromotion) {
+            return None;
+        }
+        self.0.lock().promoting
     }
 
     pub(super) fn has_witness(&self) -> bool {

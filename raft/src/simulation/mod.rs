@@ -139,6 +139,8 @@ pub(crate) enum Bug {
     SkipsWhatAReplicaLacks,
     /// A witness skips entries during a membership change.
     SkipsInJointConfiguration,
+    /// A witness skips entries that a learner lacks, after the leader has decided to promote that learner.
+    SkipsDuringPromotion,
     /// A witness skips entries although a member runs an earlier release.
     SkipsBelowFeatureLevel,
     /// A witness is sent its whole backlog.

@@ -87,6 +87,17 @@ impl SkipOracle {
         self.check_on_disks(index, membership).map_err(|error| format!("entry {index} may be skipped, but {error}"))
     }
 
+    /// Every replica that votes with a witness has all skipped entries, even if it was promoted after the skip.
+    pub(super) fn check_voters(&self) -> Result<(), String> {
+        let Some((skipped, membership)) = self.requested.last().zip(self.memberships.values().next_back()) else {
+            return Ok(());
+        };
+        if !membership.voter_ids().any(is_witness) {
+            return Ok(());
+        }
+        self.check_on_disks(*skipped, membership).map_err(|error| format!("entry {skipped} was skipped, but {error}"))
+    }
+
     /// Within its budget, a voting witness keeps every entry that a replica lacks.
     pub(super) fn check_retention(&self, witness: &Replica) -> Result<(), String> {
         let Some((purged, (since, membership))) = witness.log().purged().zip(self.memberships.last_key_value()) else {

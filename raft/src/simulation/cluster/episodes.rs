@@ -9,6 +9,7 @@
 //!
 //! The checks see only what a client or an operator sees. The replicas, or *boxes*, are machines 0 and 1.
 
+mod joins;
 mod steps;
 mod tests;
 mod wakes;
@@ -54,7 +55,7 @@ const EPISODES: [(&str, Episode); 13] = [
     ("interrupt_campaign", Cluster::interrupt_campaign),
     ("send_large_entry", Cluster::send_large_entry),
     ("slow_down_disk", Cluster::slow_down_disk),
-    ("replace_member", Cluster::replace_member),
+    ("replace_member", Cluster::replace_any_member),
     ("rotate_keys", Cluster::rotate_keys),
 ];
 
@@ -256,9 +257,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// A new machine takes a member's place. A new witness gets a new log encryption key.
-    fn replace_member(&mut self) -> Result<(), String> {
+    fn replace_any_member(&mut self) -> Result<(), String> {
         let at = self.rng.random_range(0..=WITNESS);
+        self.replace_member(at)
+    }
+
+    /// A new machine takes a member's place. A new witness gets a new log encryption key.
+    fn replace_member(&mut self, at: usize) -> Result<(), String> {
         self.write_backlog()?;
         let last_index = |member: &Replica| member.status().last_log_index;
         let backlog_end = self.ask(self.leader(), last_index);

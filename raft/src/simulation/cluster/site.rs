@@ -144,6 +144,7 @@ impl Cluster {
             let call: SkipCall = codec::decode(&request).map_err(|error| error.to_string())?;
             self.skip_oracle.check_request(call.point)?;
         }
+        self.skip_oracle.check_voters()?;
         let Some(witness) = self.skip_oracle.witness().filter(|_| has_messages) else { return Ok(()) };
         for node in &self.nodes {
             let Some(member) = node.process.as_ref().and_then(|process| process.replica.as_ref()) else { continue };

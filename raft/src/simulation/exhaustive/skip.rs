@@ -33,6 +33,8 @@ enum Flaw {
     SkipsUncommittedEntries,
     SkipsWhileVotersChange,
     PromotesLaggingLearner,
+    /// The learner doesn't limit skips between its approval and the new membership.
+    SkipsDuringPromotion,
     IgnoresFeatureLevel,
     /// A witness that has the skip point already purges nothing. After a sleep, it would hand over an incomplete log.
     KeepsSkippedEntries,
@@ -49,6 +51,8 @@ struct State {
     fsynced: [u64; 3],
     /// What the leader knows of `fsynced`.
     acknowledged: [u64; 3],
+    /// Whether the leader has decided to promote the learner. It appends the new membership later.
+    is_learner_approved: bool,
     /// The index of the joint configuration that promotes the learner, and that of the final one. They are equal if the
     /// voters change in one step, as `consensus::membership` does it.
     joint_at: Option<u64>,
@@ -65,6 +69,7 @@ struct State {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Action {
     Write,
+    ApproveLearner,
     ChangeVoters { is_joint: bool },
     Fsync(usize),
     Acknowledge(usize),
@@ -101,6 +106,8 @@ impl Skipping {
     fn skip_point(&self, state: &State) -> Option<u64> {
         let applied = |index: Option<u64>| index.filter(|index| *index <= state.committed);
         let is_promoted = applied(state.promoted_at).is_some();
+        let is_promoting =
+            state.is_learner_approved && state.joint_at.is_none() && !self.has(Flaw::SkipsDuringPromotion);
         let mut known = state.acknowledged.map(|index| index + u64::from(self.has(Flaw::OneEntryTooFar)));
         if self.has(Flaw::TrustsOwnDisk) {
             known[0] = state.last;
@@ -113,7 +120,7 @@ impl Skipping {
             },
             applied: if self.has(Flaw::SkipsUncommittedEntries) { state.last } else { state.committed },
             membership_index: applied(state.promoted_at).or(applied(state.joint_at)).unwrap_or(0),
-            replicas: if is_promoted { BTreeSet::from([0, 1, 2]) } else { BTreeSet::from([0, 1]) },
+            replicas: if is_promoted || is_promoting { BTreeSet::from([0, 1, 2]) } else { BTreeSet::from([0, 1]) },
             are_voters_changing: state.joint_at.is_some() && !is_promoted && !self.has(Flaw::SkipsWhileVotersChange),
             fsynced: (0..).zip(known).collect(),
         })
@@ -132,6 +139,7 @@ impl Model for Skipping {
         if state.last < MAX_ENTRIES {
             actions.extend([
                 Action::Write,
+                Action::ApproveLearner,
                 Action::ChangeVoters { is_joint: true },
                 Action::ChangeVoters { is_joint: false },
             ]);
@@ -150,12 +158,14 @@ impl Model for Skipping {
         let mut state = before.clone();
         match action {
             Action::Write => state.last += 1,
-            Action::ChangeVoters { is_joint } => {
-                let has_caught_up =
+            Action::ApproveLearner => {
+                state.is_learner_approved |=
                     state.acknowledged[LEARNER] >= state.requested || self.has(Flaw::PromotesLaggingLearner);
+            }
+            Action::ChangeVoters { is_joint } => {
                 state.last += 1;
                 match (state.joint_at, state.promoted_at) {
-                    (None, _) if has_caught_up => {
+                    (None, _) if state.is_learner_approved => {
                         state.joint_at = Some(state.last);
                         state.promoted_at = state.joint_at.filter(|_| !is_joint);
                     }
@@ -222,6 +232,7 @@ fn planted_flaws_break_skipping() {
         (Flaw::SkipsUncommittedEntries, COMMITTED),
         (Flaw::SkipsWhileVotersChange, COMPLETE),
         (Flaw::PromotesLaggingLearner, COMPLETE),
+        (Flaw::SkipsDuringPromotion, COMPLETE),
         (Flaw::IgnoresFeatureLevel, COMPATIBLE),
         (Flaw::KeepsSkippedEntries, FENCED),
         (Flaw::LeadsStrandedReplica, FENCED),

@@ -96,7 +96,7 @@ fn planted_bugs_are_detected() {
     let bugs: [(Bug, Site, Episode, &str); 13] = [
         (Bug::SkipsOneEntryTooFar, Site::SLOW, Cluster::slow_down_disk, "has fsynced only"),
         (Bug::SkipsWhatAReplicaLacks, Site::SLOW, Cluster::swap_boxes, "has fsynced only"),
-        (Bug::SkipsInJointConfiguration, Site::SLOW, Cluster::replace_member, "voters change"),
+        (Bug::SkipsInJointConfiguration, Site::SLOW, Cluster::replace_any_member, "voters change"),
         (Bug::SkipsBelowFeatureLevel, upgrading, Cluster::upgrade_members, "at feature level"),
         (Bug::NeverSkips, Site::SLEEP, lose_follower, "a write takes"),
         (Bug::RestartsSlowTransfers, Site::SLOW, Cluster::send_large_entry, "a write"),
