@@ -179,8 +179,14 @@ impl Peers {
     /// Replaces the bulk connection once the control lane has reconnected, because an outage usually breaks both. This
     /// doesn't wait for the bulk lane's silence, which isn't counted during an outage. Never returns.
     async fn replace_bulk_after_control(&self, id: NodeId) {
+        #[cfg(test)]
+        if Host::has_bug(Bug::KeepsBulkConnectionAfterOutage) {
+            return pending().await;
+        }
         let connection = |lane| self.get(id)?.link(lane).current().as_ref().map(Arc::downgrade);
-        if let Some((control, bulk)) = connection(Lane::Control).zip(connection(Lane::Bulk)) {
+        if let Some(bulk) = connection(Lane::Bulk) {
+            // The control lane may be closed already, as after an outage during sleep.
+            let control = connection(Lane::Control).unwrap_or_default();
             while connection(Lane::Control).is_none_or(|current| current.ptr_eq(&control)) {
                 sleep(STEP).await;
             }

@@ -1,7 +1,7 @@
 //! Fixed episodes: the targets at the real keepalive interval, and the bugs that episodes must detect.
 
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 use super::{EPISODES, Episode, FAILOVER_MILLIS, SMALL_BYTES, Trouble};
 use crate::model::config::Timing;
@@ -31,6 +31,21 @@ fn lose_follower(cluster: &mut Cluster) -> Result<(), String> {
     kill(cluster, 1 - leader);
     cluster.expect_no_election(|cluster| cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS).map(drop))?;
     cluster.run_for(200)
+}
+
+/// The follower dies as soon as the leader reaches the witness again, from a new public address.
+fn lose_follower_as_uplink_returns(cluster: &mut Cluster) -> Result<(), String> {
+    let leader = cluster.leader();
+    cluster.begin_trouble(Trouble::Outage);
+    cluster.network.drop_mappings(1.0);
+    let outage = cluster.rng.random_range(2_000..8_000);
+    cluster.run_for(outage)?;
+    cluster.heal();
+
+    let reaches_witness = |cluster: &Cluster| cluster.problems(leader).iter().all(|(_, cause)| *cause != "unreachable");
+    cluster.until("the leader reaches the witness", reaches_witness)?;
+    kill(cluster, 1 - leader);
+    cluster.expect_no_election(|cluster| cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS).map(drop))
 }
 
 /// The other tests would also pass with a witness that does none of this.
@@ -93,13 +108,14 @@ fn failover_is_prompt_a_minute_after_a_long_outage() {
 #[ignore = "slow: tests/nightly witness-seeds"]
 fn planted_bugs_are_detected() {
     let upgrading = Site { upgrades: true, ..Site::SLOW };
-    let bugs: [(Bug, Site, Episode, &str); 13] = [
+    let bugs: [(Bug, Site, Episode, &str); 14] = [
         (Bug::SkipsOneEntryTooFar, Site::SLOW, Cluster::slow_down_disk, "has fsynced only"),
         (Bug::SkipsWhatAReplicaLacks, Site::SLOW, Cluster::swap_boxes, "has fsynced only"),
         (Bug::SkipsInJointConfiguration, Site::SLOW, Cluster::replace_any_member, "voters change"),
         (Bug::SkipsBelowFeatureLevel, upgrading, Cluster::upgrade_members, "at feature level"),
         (Bug::NeverSkips, Site::SLEEP, lose_follower, "a write takes"),
         (Bug::RestartsSlowTransfers, Site::SLOW, Cluster::send_large_entry, "a write"),
+        (Bug::KeepsBulkConnectionAfterOutage, Site::NAT, lose_follower_as_uplink_returns, ""),
         (Bug::NeverCallsBack, Site::NAT, Cluster::swap_boxes, "unreachable from n3"),
         (Bug::UsesStaleOffers, Site::NAT, Cluster::lose_box_after_outage, "doesn't heal"),
         (Bug::NeverWakes, Site::SLEEP, lose_follower, "a write takes"),
