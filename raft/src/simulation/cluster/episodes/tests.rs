@@ -115,7 +115,7 @@ fn planted_bugs_are_detected() {
         (Bug::SkipsBelowFeatureLevel, upgrading, Cluster::upgrade_members, "at feature level"),
         (Bug::NeverSkips, Site::SLEEP, lose_follower, "a write takes"),
         (Bug::RestartsSlowTransfers, Site::SLOW, Cluster::send_large_entry, "a write"),
-        (Bug::KeepsBulkConnectionAfterOutage, Site::NAT, lose_follower_as_uplink_returns, ""),
+        (Bug::KeepsBulkConnectionAfterOutage, Site::NAT, lose_follower_as_uplink_returns, "a write takes"),
         (Bug::NeverCallsBack, Site::NAT, Cluster::swap_boxes, "unreachable from n3"),
         (Bug::UsesStaleOffers, Site::NAT, Cluster::lose_box_after_outage, "doesn't heal"),
         (Bug::NeverWakes, Site::SLEEP, lose_follower, "a write takes"),
