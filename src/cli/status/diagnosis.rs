@@ -156,7 +156,7 @@ fn remedy_for_unreachable(member: &Member, tolerance: &Tolerance) -> String {
         if !member.is_voter() {
             return format!("{name} seems to be waiting for enrollment. Repeat `kontiki witness add`.");
         }
-        let first_step = if can_remove { "Follow" } else { "Restore the quorum without it, then follow" };
+        let first_step = if can_remove { "Follow" } else { "Make sure that the replicas are healthy, then follow" };
         return format!(
             "{name} seems to have lost its data. {first_step} \"Replace a witness\" in docs/operations/witness-server.md."
         );

@@ -128,6 +128,17 @@ impl<'s> Voters<'s> {
         self.status.replicas.iter().any(|member| member.witness)
     }
 
+    fn witness_in(&self, role: Role) -> Option<&'s Member> {
+        self.members.iter().copied().find(|voter| voter.witness && voter.role() == Some(role))
+    }
+
+    /// The witness, if it follows a leader and has applied entries that no reachable replica has.
+    fn witness_ahead(&self) -> Option<&'s Member> {
+        let replicas = self.members.iter().filter(|voter| !voter.witness);
+        let newest = replicas.map(|replica| replica.applied_index).max()?;
+        self.witness_in(Role::Follower).filter(|witness| witness.applied_index > newest)
+    }
+
     /// Says how many more `failures` a cluster with a leader tolerates.
     fn verdict_with_leader(&self, failures: usize) -> String {
         let counts = format!("(healthy voters: {} of {})", self.healthy(), self.members.len());
@@ -167,6 +178,12 @@ impl<'s> Voters<'s> {
             format!(
                 "The cluster has no leader ({counts}). Only if {down} can never be brought back, see `kontiki recover --help`."
             )
+        } else if let Some(witness) = self.witness_ahead().filter(|_| !down.is_empty()) {
+            format!(
+                "No leader is reachable from here ({counts}), but the witness {} follows one. {down} may still be \
+                 serving, so check the network between the replicas before you restart anything.",
+                witness.name
+            )
         } else {
             format!(
                 "The cluster has no leader ({counts}). If the election doesn't finish, check the replicas' logs and the \
@@ -193,6 +210,16 @@ impl<'s> Voters<'s> {
             _ => false,
         };
         Some(Remark { text, is_diagnosed })
+    }
+
+    /// Explains the pause while a witness leads, which it does only to hand over its entries.
+    fn handover_advice(&self) -> Option<Remark> {
+        let name = &self.witness_in(Role::Leader)?.name;
+        let text = format!(
+            "The witness {name} is sending a replica the writes that it has missed, which can take minutes on a slow \
+             link. Writes resume afterward."
+        );
+        Some(Remark { text, is_diagnosed: false })
     }
 
     /// Says how to add a voter, if the cluster is healthy but too small to tolerate a failure.
@@ -239,6 +266,7 @@ impl Tolerance {
         if has_quorum {
             let conditions = [Condition::Leaderless, Condition::Diverged, Condition::Behind, Condition::Unknown];
             remarks.extend(conditions.into_iter().filter_map(|condition| voters.advice(condition)));
+            remarks.extend(voters.handover_advice());
             remarks.extend(voters.growth_advice());
         }
         remarks.extend(problem_remarks(status));
@@ -279,6 +307,27 @@ mod tests {
             {"name": "n2", "role": "Follower", "revision": 7, "stateHash": second_hash},
             {"name": "w1", "role": "Follower", "witness": true},
         ]}))
+    }
+
+    #[test]
+    fn replica_without_its_peer_says_what_the_witness_is_doing() {
+        let last_line = |witness_role: &str, applied_index: u64| {
+            let replicas = json!([
+                {"name": "n1", "role": "NoQuorum", "appliedIndex": 7},
+                {"name": "n2", "error": "timed out"},
+                {"name": "w1", "role": witness_role, "witness": true, "appliedIndex": applied_index},
+            ]);
+            of(&json!({"findings": [], "replicas": replicas})).last_line
+        };
+        for (role, applied_index, expected) in [
+            ("Follower", 40, "n2 may still be serving"),
+            ("Follower", 7, "The cluster has no leader"),
+            ("NoQuorum", 40, "The cluster has no leader"),
+            ("Leader", 40, "w1 is sending a replica the writes that it has missed"),
+        ] {
+            let text = last_line(role, applied_index);
+            assert!(text.contains(expected), "{role}: {text}");
+        }
     }
 
     #[test]
