@@ -223,7 +223,8 @@ impl Cluster {
                 {
                     break;
                 }
-                Ok(Err(ManageError::Refused(_))) if self.network.now() >= end && is_lossy => {
+                // On a slow link, an attempt may end before the leader gives up waiting and rejects it.
+                Ok(Err(_)) if self.network.now() >= end && is_lossy => {
                     self.network.set_weather(CALM);
                     end = self.network.now() + RECOVERY_MILLIS;
                     is_lossy = false;
