@@ -147,10 +147,17 @@ impl Catalog {
             Some(next.map_or(segment.ends, |(next, _)| next.time.saturating_sub(1)))
         };
         let time = time_in_segment().map_or(time, |time_in_segment| time_in_segment.max(time));
-        // A snapshot's first restore point is the end of the second in which it was taken.
-        let begins =
-            self.snapshots.iter().rfind(|snapshot| snapshot.revision <= revision).map(|snapshot| snapshot.file.time);
-        Some(begins.filter(|begins| (time..time + SECOND).contains(begins)).unwrap_or(time))
+        let base = self.snapshots.iter().rfind(|snapshot| snapshot.revision <= revision);
+        Some(base.map_or(time, |base| self.restore_point(base, time)))
+    }
+
+    /// The restore point for the state at `time`, which is restored from `base`. A snapshot's first restore point is the end of
+    /// the second in which it was taken. The changes after it can have earlier times.
+    pub(crate) fn restore_point(&self, base: &Snapshot, time: u64) -> u64 {
+        let begins = base.file.time;
+        let is_in_same_second = (time..time + SECOND).contains(&begins);
+        let is_before_backup = time < begins && self.cut(time).is_none();
+        if is_in_same_second || is_before_backup { begins } else { time }
     }
 
     /// When the location received the last snapshot or change segment, by its own clock. 0 if there is none.
@@ -180,5 +187,26 @@ impl Catalog {
             });
         }
         periods
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::Entry;
+
+    #[test]
+    fn restore_point_is_never_before_the_first_snapshot() {
+        let entry = Entry { name: "snapshot".into(), bytes: 0, received: 0 };
+        let base = Snapshot { file: SnapshotFile { entry, time: 22 * SECOND }, revision: 10 };
+        for (ends, expected) in [(20 * SECOND, 22 * SECOND), (22 * SECOND - 1, 22 * SECOND), (23 * SECOND, 23 * SECOND)]
+        {
+            let listing = Listing { segments: vec![SegmentName { after: 10, upto: 12, ends }], ..Listing::default() };
+            let catalog = Catalog { snapshots: vec![base.clone()], unreadable: Vec::new(), listing };
+
+            let point = catalog.restore_point(&base, ends);
+            assert_eq!(point, expected);
+            assert!(catalog.cut(point).is_some(), "a segment that ends at {ends}");
+        }
     }
 }

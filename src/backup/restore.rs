@@ -47,6 +47,8 @@ pub struct Restored {
     pub base: Snapshot,
     /// Why the state is older than requested. `None` if no changes are known to be missing.
     pub left_out: Option<anyhow::Error>,
+    /// The time with which this state can be restored again.
+    restore_point: u64,
 }
 
 /// Why the replay of change segments ended.
@@ -88,14 +90,14 @@ impl Restore<'_> {
             };
 
             match self.replay(&mut state, cut, Revision::MAX)? {
-                ReplayEnd::Cut => return Ok(Restored { state, base: base.clone(), left_out: None }),
+                ReplayEnd::Cut => return Ok(self.result(state, base, None)),
                 ReplayEnd::Last(damage) => {
                     // A snapshot stands for the end of its second, also if a segment after it ends earlier.
                     let is_short = at.is_none_or(|at| at > state.time && at != base.file.time)
                         || cut.is_some_and(|cut| state.revision < cut.after);
                     let left_out = damage.or_else(|| self.missing_after(&state)).filter(|_| is_short);
                     if left_out.is_none() || diverged.is_none() {
-                        return Ok(Restored { state, base: base.clone(), left_out });
+                        return Ok(self.result(state, base, left_out));
                     }
                     break;
                 }
@@ -113,7 +115,12 @@ impl Restore<'_> {
         // No older snapshot did better, so replay again and stop before the divergence.
         let mut state = self.read(base)?;
         self.replay(&mut state, None, trusted_upto)?;
-        Ok(Restored { state, base: base.clone(), left_out: Some(error) })
+        Ok(self.result(state, base, Some(error)))
+    }
+
+    fn result(&self, state: State, base: &Snapshot, left_out: Option<anyhow::Error>) -> Restored {
+        let restore_point = self.catalog.restore_point(base, state.time);
+        Restored { state, base: base.clone(), left_out, restore_point }
     }
 
     /// Reads a whole snapshot, and checks that it has the expected cluster and revision.
@@ -223,10 +230,6 @@ impl Restored {
     /// Fails if the state is older than the one that was asked for. `--at` means the state just before a time.
     pub fn whole(self) -> anyhow::Result<Restored> {
         let Some(error) = &self.left_out else { return Ok(self) };
-        // A snapshot's first restore point is the end of the second in which it was taken.
-        let time = self.state.time;
-        let begins = self.base.file.time;
-        let last = if (time..time + SECOND).contains(&begins) { begins } else { time };
-        bail!("{error:#}. The last restore point before that is --at {}", text_of(last + 1))
+        bail!("{error:#}. The last restore point before that is --at {}", text_of(self.restore_point + 1))
     }
 }
