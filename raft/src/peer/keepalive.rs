@@ -17,6 +17,8 @@ use crate::model::health::{DiskFault, Fault, LinkFault};
 use crate::model::sleep::{Mode, WitnessReadiness};
 use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::NodeId;
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 /// How long a keepalive or a check may take, on a fast link. A mobile modem may first have to leave its idle state.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -32,6 +34,7 @@ type KeepaliveAnswer = Option<(Probe, Report)>;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CheckAnswer {
     can_call_back: bool,
+    can_fsync: bool,
     padding: Vec<u8>,
 }
 
@@ -99,14 +102,18 @@ impl Peers {
         result.map_err(|error| format!("can't connect to {}: {error}", self.name_of(id)))
     }
 
-    /// Tests that full-size packets get through in both directions, and that the witness can call this replica.
+    /// Tests that full-size packets get through in both directions, and that the witness can call this replica and
+    /// fsync its log.
     pub(crate) async fn check_uplink(&self, id: NodeId) -> Result<(), String> {
         let peer = self.get(id).ok_or("the witness is not a member")?;
         let name = self.name_of(id);
         let padding = vec![0u8; PADDING_BYTES];
         match peer.bulk.request(CHECK, &padding, peer.bulk.adapt_timeout(ANSWER_TIMEOUT)).await {
-            Ok(CheckAnswer { can_call_back: true, .. }) => Ok(()),
-            Ok(_) => Err(format!("{name} can't call {}", self.local().hello.name)),
+            Ok(CheckAnswer { can_call_back: false, .. }) => {
+                Err(format!("{name} can't call {}", self.local().hello.name))
+            }
+            Ok(CheckAnswer { can_fsync: false, .. }) => Err(format!("the disk of {name} hangs or is too slow")),
+            Ok(_) => Ok(()),
             Err(error) => Err(format!("{name} doesn't answer a large message ({error}): check the uplink's MTU")),
         }
     }
@@ -158,17 +165,30 @@ impl Peers {
 
     /// On the witness, answers a check.
     pub(crate) async fn answer_check(&self, replica: NodeId) -> CheckAnswer {
-        let call_back = async {
-            let peer = self.get(replica)?;
-            let probe = || async {
-                peer.control.open().await;
-                if self.probe(replica, None).await { Ok(()) } else { Err(PeerError::Timeout) }
-            };
-            let patience = CALLBACK_PATIENCE + 2 * self.local().measurements.round_trip(replica);
-            let answer = ask_or_reconnect(&peer, Lane::Control, patience, probe);
-            timeout(patience + ANSWER_TIMEOUT / 2, answer).await.ok()?.ok()
+        let (can_call_back, can_fsync) = tokio::join!(self.test_callback(replica), self.test_fsync());
+        CheckAnswer { can_call_back, can_fsync, padding: vec![0; PADDING_BYTES] }
+    }
+
+    /// On the witness, probes a replica, and replaces the connections to it if it doesn't answer.
+    pub(crate) async fn test_callback(&self, replica: NodeId) -> bool {
+        let Some(peer) = self.get(replica) else { return false };
+        let probe = || async {
+            peer.control.open().await;
+            if self.probe(replica, None).await { Ok(()) } else { Err(PeerError::Timeout) }
         };
-        CheckAnswer { can_call_back: call_back.await.is_some(), padding: vec![0; PADDING_BYTES] }
+        let patience = CALLBACK_PATIENCE + 2 * self.local().measurements.round_trip(replica);
+        let answer = ask_or_reconnect(&peer, Lane::Control, patience, probe);
+        matches!(timeout(patience + ANSWER_TIMEOUT / 2, answer).await, Ok(Ok(())))
+    }
+
+    /// Whether the log is fsynced in time. Catching up doesn't show that, because the witness may skip all entries.
+    async fn test_fsync(&self) -> bool {
+        #[cfg(test)]
+        if Host::has_bug(Bug::ChecksWithoutFsync) {
+            return true;
+        }
+        let local = self.local();
+        matches!(timeout(local.measurements.sync_timeout(), local.retention.sync()).await, Ok(Ok(())))
     }
 }
 

@@ -247,7 +247,7 @@ impl Service {
             if self.local().sleep.is_asleep() {
                 // Whatever made the replica reconnect may have cut this witness's connections too, and no probes run.
                 let peers = self.peers.clone();
-                self.tasks.spawn(async move { drop(peers.answer_check(node).await) });
+                self.tasks.spawn(async move { _ = peers.test_callback(node).await });
             }
             return Ok(tickets);
         }

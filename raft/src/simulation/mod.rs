@@ -163,6 +163,8 @@ pub(crate) enum Bug {
     SleeperVotesWithoutAsking,
     /// A witness is reported as ready although it has stopped answering.
     TrustsSilentWitness,
+    /// A witness passes a check without fsyncing its log.
+    ChecksWithoutFsync,
 }
 
 /// The bugs that only mishaps reveal (`cluster::mishaps`).

@@ -5,9 +5,10 @@ use rand::{Rng, SeedableRng};
 
 use super::{EPISODES, Episode, FAILOVER_MILLIS, SMALL_BYTES, Trouble};
 use crate::model::config::Timing;
+use crate::replica::Replica;
 use crate::simulation::cluster::failover::{check, kill};
 use crate::simulation::cluster::site::Site;
-use crate::simulation::cluster::{Cluster, Node, Plan, calm};
+use crate::simulation::cluster::{Cluster, Node, Plan, RECOVERY_MILLIS, calm};
 use crate::simulation::{Bug, print_logs};
 
 /// The number of seeds within which an episode must detect its bug.
@@ -56,6 +57,20 @@ fn witness_sleeps_wakes_skips_and_is_called_back() {
         let counts = cluster.witness_counts();
         if counts.contains(&0) { Err(format!("skips, sleeps, wakes and callbacks: {counts:?}")) } else { Ok(()) }
     }));
+}
+
+#[test]
+fn check_finds_a_witness_disk_that_has_just_become_slow() {
+    let episode: Episode = |cluster| {
+        cluster.begin_trouble(Trouble::WitnessDiskSlow);
+        let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
+        let readiness = cluster.call(cluster.leader(), "the check", RECOVERY_MILLIS, contact)?;
+        let blames_disk = readiness.iter().any(|(_, it)| it.problem.as_ref().is_some_and(|text| text.contains("disk")));
+        if blames_disk { Ok(()) } else { Err("the slow disk isn't reported".into()) }
+    };
+    let error = play(with_real_periods(), 0, Some(Bug::ChecksWithoutFsync), episode).expect_err("a planted bug");
+    assert!(error.contains("isn't reported"), "{error}");
+    check(play(with_real_periods(), 0, None, episode));
 }
 
 #[test]
