@@ -16,7 +16,7 @@ use openraft::raft::VoteRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::route::Route;
-use super::rules::{Failure, Followers, Verdict, judge, locks_out_rival, stands_back};
+use super::rules::{Failure, Followers, Verdict, judge, locks_out_rival, stands_back, starves_rival};
 use crate::model::health::Conditions;
 use crate::model::identity::is_witness;
 use crate::model::sleep::{Delays, SETTLE_TIME, WakeCause, is_late};
@@ -31,6 +31,9 @@ use crate::simulation::{Bug, Host};
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(120);
 /// A voter is reported once it has lacked an entry for this many of its timeouts, so that a hiccup raises no alarm.
 const TIMEOUTS_BEFORE_REPORT: u32 = 3;
+/// How long a replica must lack an entry before its leader takes the blame for lost packets. By then, the witness would have
+/// reported that the replica receives no large packets from anyone.
+const MIN_STARVATION_TIME: Duration = Duration::from_secs(3);
 
 /// This replica's leadership under one vote and one membership.
 pub(super) struct Term<'a> {
@@ -262,7 +265,12 @@ impl Term<'_> {
             }
         }
         local.health.set_stalled(stalled);
-        if local.dialer.has_called_back() && locks_out_rival(self.id(), &summary, &conditions, self.membership) {
+        let locks_out =
+            local.dialer.has_called_back() && locks_out_rival(self.id(), &summary, &conditions, self.membership);
+        let starves = followers.iter().any(|(id, follower)| {
+            follower.awaited_for >= MIN_STARVATION_TIME && starves_rival(self.id(), *id, &conditions, self.membership)
+        });
+        if locks_out || starves {
             summary.working.retain(|id| !is_witness(*id));
         }
         if local.sleep.is_enabled() && self.needs_witness(followers, &summary, &conditions) {

@@ -83,6 +83,21 @@ pub(crate) fn locks_out_rival(
     })
 }
 
+/// Whether the large packets of `id` don't reach a replica that could lead without it, and whose own do arrive. The witness
+/// gets only small TCP segments, so it must not hide that fault: clients probably lose those packets too.
+pub(crate) fn starves_rival(id: NodeId, rival: NodeId, conditions: &Conditions, members: &Membership) -> bool {
+    #[cfg(test)]
+    if Host::has_bug(Bug::WitnessHidesWrongMtu) {
+        return false;
+    }
+    let is_voting_replica = !is_witness(rival) && members.voter_ids().any(|voter| voter == rival);
+    let is_one_way = conditions.link(id, rival) == Some(LinkFault::LosesLarge) && conditions.link(rival, id).is_none();
+    is_one_way
+        && is_voting_replica
+        && members.voter_ids().any(is_witness)
+        && conditions.can_lead(rival, members, |peer| peer != id)
+}
+
 /// Whether a leader that works should still transfer the leadership: all its links are unstable, and the other voters are a
 /// quorum without any fault. Its successor has only one such link, and so stays.
 pub(crate) fn has_worst_links(leader: NodeId, conditions: &Conditions, members: &Membership) -> bool {
@@ -99,7 +114,9 @@ pub(crate) fn stands_back(id: NodeId, has_failed: bool, conditions: &Conditions,
     if Host::has_bug(Bug::NeverStandsBack) {
         return false;
     }
-    has_failed || !conditions.can_lead(id, members, |_| true)
+    has_failed
+        || !conditions.can_lead(id, members, |_| true)
+        || members.voter_ids().any(|rival| starves_rival(id, rival, conditions, members))
 }
 
 /// Whether a voter agrees to the election of a candidate. One whose disk is blocked could not vote. Its agreement would

@@ -165,6 +165,8 @@ pub(crate) enum Bug {
     TrustsSilentWitness,
     /// A witness passes a check without fsyncing its log.
     ChecksWithoutFsync,
+    /// A leader whose large packets are lost stays, because small segments still reach the witness.
+    WitnessHidesWrongMtu,
 }
 
 /// The bugs that only mishaps reveal (`cluster::mishaps`).

@@ -7,6 +7,7 @@ use super::{EPISODES, Episode, FAILOVER_MILLIS, SMALL_BYTES, Trouble};
 use crate::model::config::Timing;
 use crate::replica::Replica;
 use crate::simulation::cluster::failover::{check, kill};
+use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::Site;
 use crate::simulation::cluster::{Cluster, Node, Plan, RECOVERY_MILLIS, calm};
 use crate::simulation::{Bug, print_logs};
@@ -71,6 +72,29 @@ fn check_finds_a_witness_disk_that_has_just_become_slow() {
     let error = play(with_real_periods(), 0, Some(Bug::ChecksWithoutFsync), episode).expect_err("a planted bug");
     assert!(error.contains("isn't reported"), "{error}");
     check(play(with_real_periods(), 0, None, episode));
+}
+
+#[test]
+fn leader_whose_large_packets_reach_only_the_witness_gives_way() {
+    let episode: Episode = |cluster| {
+        let leader = cluster.leader();
+        let follower = 1 - leader;
+        cluster.inject_fault(leader, LastingFault::SendsNothingLarge, &[follower]);
+        cluster.write(leader, 4_000, RECOVERY_MILLIS)?;
+        cluster.run_for(8_000)?;
+        if cluster.leader() != follower {
+            return Err("the leader stays".into());
+        }
+        cluster.expect_no_election(|cluster| {
+            cluster.write(follower, 4_000, FAILOVER_MILLIS)?;
+            cluster.run_for(6_000)
+        })
+    };
+    let error = play(Site::default(), 0, Some(Bug::WitnessHidesWrongMtu), episode).expect_err("a planted bug");
+    assert!(error.contains("the leader stays"), "{error}");
+    for site in [Site::default(), with_real_periods()] {
+        check(play(site, 0, None, episode));
+    }
 }
 
 #[test]
