@@ -28,6 +28,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Longer than a link counts as unstable after its last failure.
+const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
+/// Long, because each status makes the members test their links.
+const PROBLEM_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args, Clone)]
 pub struct Args {
@@ -453,12 +457,30 @@ impl Cluster {
         format!("the end of its log:\n{}", lines[lines.len().saturating_sub(20)..].join("\n"))
     }
 
-    /// The status that a replica reports about itself.
-    pub async fn own_status(&self, index: usize) -> anyhow::Result<Status> {
+    /// Waits until the leader reports no member with a problem. A lossy link may never get there, so a timeout is no
+    /// error.
+    pub async fn wait_for_problems_to_end(&self) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < PROBLEM_TIMEOUT {
+            let members = self.statuses(self.leader().await?).await;
+            if members.is_ok_and(|members| members.iter().all(|member| member.problems.is_empty())) {
+                break;
+            }
+            tokio::time::sleep(PROBLEM_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// The statuses of all members, as a replica reports them.
+    async fn statuses(&self, index: usize) -> anyhow::Result<Vec<Status>> {
         let answer =
             tokio::time::timeout(self.status_timeout(), self.replicas[index].client.get(STATUS)).await??.ok()?;
-        let statuses = serde_json::from_slice::<Statuses>(&answer.body)?.replicas;
-        let own = statuses.into_iter().find(|status| status.name == self.name(index));
+        Ok(serde_json::from_slice::<Statuses>(&answer.body)?.replicas)
+    }
+
+    /// The status that a replica reports about itself.
+    pub async fn own_status(&self, index: usize) -> anyhow::Result<Status> {
+        let own = self.statuses(index).await?.into_iter().find(|status| status.name == self.name(index));
         own.with_context(|| format!("the status from {} lacks the replica itself", self.name(index)))
     }
 

@@ -33,6 +33,10 @@ pub async fn drill(
     for number in 1..=args.repeat() {
         let (fault, mut rng) = args.fault_of(number, faults, report.seed);
         let context = || format!("round {number}, {}", fault.name);
+        if fault.removes {
+            // A link that earlier rounds have cut counts as unstable for a while, and the leader would reject the removal.
+            interrupts.unless_interrupted(cluster.wait_for_problems_to_end()).await.with_context(context)?;
+        }
         let starting = start_load(&cluster, fault, args, rng.random(), number);
         let mut running = interrupts.unless_interrupted(starting).await.with_context(context)?;
 
