@@ -152,12 +152,13 @@ pub(super) async fn manage(server: &Server, operation: Operation) -> Result<()> 
     server.context.replica.manage(operation, Instant::now() + OPERATION_TIMEOUT).await.map_err(|error| match error {
         ManageError::Refused(refusal @ Refusal::NotFound(_)) => ApiError::new(404, "NotFound", refusal.to_string()),
         ManageError::Refused(refusal @ (Refusal::Quorum { .. } | Refusal::Unreachable(_) | Refusal::NotReady(_))) => {
-            // Several members may report the same cause.
+            // Several members may report the same cause. Only the refusal says who is healthy, because the leader
+            // may blame the other end of a faulty link.
             let mut named = BTreeSet::new();
             let problems = server.context.replica.problems().into_iter();
             let problems = problems
                 .filter(|problem| named.insert((problem.member.clone(), problem.cause)))
-                .map(|problem| format!("{} is not healthy and doesn't count: {}", problem.member, problem.text));
+                .map(|problem| problem.text);
             ApiError::new(
                 409,
                 "Conflict",

@@ -150,7 +150,7 @@ fn leadership_is_not_transferred_to_a_member_that_loses_large_messages() {
         status.is_ok_and(|status| status.contains(&format!("{name} is not healthy: large messages")))
     });
     let error = run(&mut cluster.kontiki(leader, &["leader", "transfer", name])).unwrap_err();
-    assert!(error.contains("check the MTU"), "{error}");
+    assert!(error.contains("; large messages from") && error.contains("check the MTU"), "{error}");
     assert!(cluster.all().all(|index| !cluster.log(index).contains("transferring the leadership")));
     cluster.network().lose_large_packets(None);
     expect_health(&cluster, leader);
