@@ -327,6 +327,9 @@ pub fn unmoved<'v>(view: &'v View, slot: &Slot, now: i64) -> impl Iterator<Item 
     let is_old = is_old(slot);
     let new = first_id(&slot.new).unwrap_or_default();
     let aborted = if slot.is_aborted { slot.since } else { 0 };
+    let is_original = |line: &Holding| line.issuer == new && line.is_valid(view, now);
+    let has_unknown_programs =
+        slot.is_aborted && holdings(view, UNRECORDED).is_ok_and(|lines| lines.iter().any(is_original));
     read_all(view, "").filter_map(move |(name, all)| {
         let mut all = all.ok().filter(|_| !tokens::is_orphaned(view, name, now))?;
         let holder = tokens::holder_of(name);
@@ -336,10 +339,12 @@ pub fn unmoved<'v>(view: &'v View, slot: &Slot, now: i64) -> impl Iterator<Item 
         let until = old().filter(|known| known.is_valid(view, now)).map(|known| known.expires).max()?;
         // After an abort, `new` is the original issuer. A program that never left it can't be told from one that has returned.
         let from_before_abort = all.iter().filter(|known| known.issuer == new && known.since < aborted).count();
-        let programs = old().count().max(from_before_abort);
         let later = all.iter().rev().take_while(|known| !is_old(&known.issuer));
         let successors =
             later.filter(|known| known.issuer == new && !known.is_late && known.is_valid(view, now)).count();
+        // If the record may have lost such programs to `unrecorded`, each apparent successor may be one of them.
+        let doubtful = if has_unknown_programs && !old().all(Holding::is_of_component) { successors } else { 0 };
+        let programs = (old().count() + doubtful).max(from_before_abort);
         (successors < programs).then_some((holder, Unmoved { until, programs, successors }))
     })
 }

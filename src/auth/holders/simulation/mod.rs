@@ -400,6 +400,26 @@ async fn controller_manager_restart_counts_even_if_its_new_certificate_expires_e
 }
 
 #[tokio::test(start_paused = true)]
+async fn merged_program_is_no_successor_after_an_abort() {
+    let mut world = World::new(&["alice", "alice"]).await;
+    world.ask(0, 0).await;
+    world.ask(1, 0).await;
+    world.limit_bytes = 0;
+    world.mend();
+    world.sweep(0);
+    assert_eq!(world.merged, ["user/alice@192.0.2.1"]);
+
+    world.turn();
+    world.programs[0].uses = 1;
+    world.ask(0, 0).await;
+    world.turn();
+    world.programs[1].connection = None;
+    world.ask(1, 0).await;
+    let names = Vec::from_iter(world.remaining().await.unwrap().into_iter().map(|(name, _)| name));
+    assert_eq!(names, ["user/alice@192.0.2.1"], "the first program still has the aborted CA's certificate");
+}
+
+#[tokio::test(start_paused = true)]
 async fn holders_beyond_a_limit_or_in_a_damaged_file_are_waited_for() {
     let names = async |world: &World| Vec::from_iter(world.remaining().await.unwrap().into_iter().map(|it| it.0));
     let mut world = World::new(&["alice"; 33]).await;
