@@ -216,7 +216,7 @@ impl World {
         self.merged.extend(removed.map(|record| records::name_of(record).to_owned()));
     }
 
-    fn mend(&mut self) {
+    fn heal(&mut self) {
         for replica in &mut self.replicas {
             replica.link = Link::Sound;
             replica.view = self.cluster.store.view();
@@ -332,14 +332,14 @@ async fn run(seed: u64, limit_bytes: u64) -> usize {
         return checks;
     }
     // Whoever follows the instructions needs no waiver, and no new connection after the replicas have stored what they had deferred.
-    world.mend();
+    world.heal();
     for _ in 0..2 {
         for index in 0..world.programs.len() {
             world.programs[index].uses = world.target();
             world.ask(index, index % 2).await;
         }
         world.remaining().await.unwrap();
-        world.mend();
+        world.heal();
     }
     assert_eq!(world.remaining().await.unwrap(), [], "seed {seed}");
     checks
@@ -405,7 +405,7 @@ async fn merged_program_is_no_successor_after_an_abort() {
     world.ask(0, 0).await;
     world.ask(1, 0).await;
     world.limit_bytes = 0;
-    world.mend();
+    world.heal();
     world.sweep(0);
     assert_eq!(world.merged, ["user/alice@192.0.2.1"]);
 
