@@ -136,6 +136,13 @@ def verdicts(shop: Shop) -> None:
         shop.link.quality = Quality()
         shop.settle()
 
+    # Keepalives still pass on these links.
+    for quality in (Quality(bits_per_second=32_000), Quality(round_trip_seconds=1.5)):
+        shop.link.quality = quality
+        assert_unsafe()
+        shop.link.quality = Quality()
+        shop.settle()
+
     follower = other(shop.leader())
     shop.network.set_routed(follower, False)
     assert_unsafe()

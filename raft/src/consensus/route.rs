@@ -66,8 +66,26 @@ impl Route {
             self.raft.server_metrics().borrow_watched().membership_config.nodes().map(|(id, _)| *id).collect();
         let conditions = self.peers.local().health.conditions();
         let leader = self.peers.local().detector.leader();
-        let faults = conditions.faults(&members, leader).into_iter();
-        faults.map(|(id, fault)| conditions.describe(id, fault, |id| self.peers.name_of(id))).collect()
+        let faults = conditions.faults(&members, leader);
+
+        // Keepalives may wait for an idle modem, so rehearsals judge the link of a sleeping witness.
+        let is_awake_witness = |id: &NodeId| is_witness(*id) && !self.peers.local().sleep.pauses(*id);
+        let has_no_fault = |id: &NodeId| faults.iter().all(|(faulty, _)| faulty != id);
+        let slow =
+            members.into_iter().filter(is_awake_witness).filter(has_no_fault).filter_map(|id| self.slow_link(id));
+        let describe = |&(id, fault): &_| conditions.describe(id, fault, |id| self.peers.name_of(id));
+        faults.iter().map(describe).chain(slow).collect()
+    }
+
+    /// The problem of a witness whose link is too slow for a prompt failover. It is not part of this replica's
+    /// condition, because it must not affect who leads.
+    fn slow_link(&self, witness: NodeId) -> Option<Problem> {
+        let local = self.peers.local();
+        let seconds = local.measurements.excessive_round_trip(witness)?.as_secs_f64();
+        let member = self.peers.name_of(witness);
+        let text =
+            format!("the link from {} to {member} is too slow: a round trip takes {seconds:.2} s", local.hello.name);
+        Some(Problem { member, cause: "slow_link", text, is_of_disk: false })
     }
 
     /// Proposes the batch until a leader answers or the time is over. The first attempt may be held for `delay`.

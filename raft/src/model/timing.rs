@@ -34,6 +34,8 @@ const ANSWER_LIFETIME: Duration = Duration::from_secs(4);
 /// A sync is overdue after three syncs of the fastest quorum, within these limits.
 const MIN_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SYNC_TIMEOUT: Duration = Duration::from_secs(4);
+/// The longest round trip at which a failover with the witness counts as prompt. It takes about seven round trips.
+const MAX_PROMPT_ROUND_TRIP: Duration = Duration::from_millis(750);
 
 /// What a replica has measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -289,6 +291,17 @@ impl Measurements {
     /// The last known round trip to a peer, however old.
     pub(crate) fn round_trip(&self, id: NodeId) -> Duration {
         self.peers.lock().get(&id).map_or(Duration::ZERO, |peer| peer.round_trip.get())
+    }
+
+    /// The round trip to a peer that answers, if it is too long for a prompt failover. Timeouts can't show that, because
+    /// they grow with it.
+    pub(crate) fn excessive_round_trip(&self, id: NodeId) -> Option<Duration> {
+        #[cfg(test)]
+        if Host::has_bug(Bug::AcceptsSlowUplink) {
+            return None;
+        }
+        let round_trip = self.peers.lock().get(&id).filter(|peer| peer.answers())?.round_trip.get();
+        (round_trip > MAX_PROMPT_ROUND_TRIP).then_some(round_trip)
     }
 
     /// The silence after which a leader is suspected.

@@ -26,6 +26,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const CALLBACK_PATIENCE: Duration = Duration::from_secs(1);
 /// Fills a whole Ethernet packet. Keepalives are small, and would hide a wrong MTU.
 const PADDING_BYTES: usize = 1500;
+/// A failover takes about four times as long as a transfer of this many bytes and its answer.
+const SPEED_TEST_BYTES: usize = 3 * PADDING_BYTES;
+const MAX_SPEED_TEST_TIME: Duration = Duration::from_millis(1200);
+/// The fastest transfer counts, because one may lose a packet, or share the link with the other replica's test.
+const SPEED_TEST_TRANSFERS: u32 = 3;
 
 /// The witness's health, or `None` if it doesn't have the sleep option.
 type KeepaliveAnswer = Option<(Probe, Report)>;
@@ -102,8 +107,8 @@ impl Peers {
         result.map_err(|error| format!("can't connect to {}: {error}", self.name_of(id)))
     }
 
-    /// Tests that full-size packets get through in both directions, and that the witness can call this replica and
-    /// fsync its log.
+    /// Tests that full-size packets get through in both directions, that the witness can call this replica and fsync
+    /// its log, and that the link is fast enough.
     pub(crate) async fn check_uplink(&self, id: NodeId) -> Result<(), String> {
         let peer = self.get(id).ok_or("the witness is not a member")?;
         let name = self.name_of(id);
@@ -113,9 +118,25 @@ impl Peers {
                 Err(format!("{name} can't call {}", self.local().hello.name))
             }
             Ok(CheckAnswer { can_fsync: false, .. }) => Err(format!("the disk of {name} hangs or is too slow")),
-            Ok(_) => Ok(()),
+            Ok(_) => self.test_speed(id, &peer).await,
             Err(error) => Err(format!("{name} doesn't answer a large message ({error}): check the uplink's MTU")),
         }
+    }
+
+    /// Fails if the link is too slow for a prompt failover. Keepalives are too small to notice a throttled link.
+    async fn test_speed(&self, id: NodeId, peer: &Peer) -> Result<(), String> {
+        #[cfg(test)]
+        if Host::has_bug(Bug::AcceptsSlowUplink) {
+            return Ok(());
+        }
+        for _ in 0..SPEED_TEST_TRANSFERS {
+            let began = Instant::now();
+            if self.probe_bulk(&peer.bulk, SPEED_TEST_BYTES).await && began.elapsed() <= MAX_SPEED_TEST_TIME {
+                return Ok(());
+            }
+        }
+        let name = self.name_of(id);
+        Err(format!("the link to {name} is too slow: {SPEED_TEST_BYTES} bytes take more than {MAX_SPEED_TEST_TIME:?}"))
     }
 
     /// Asks a replica to wake the witness. Without an answer, the usual timeouts apply.

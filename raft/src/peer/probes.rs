@@ -88,7 +88,7 @@ impl Peers {
         let verify = |id| async move {
             let Some(peer) = self.get(id) else { return };
             // Replacing a silent connection fails the probe before the fault is known.
-            while !self.expect_prompt(id, self.probe_bulk(&peer.bulk, true)).await {
+            while !self.expect_prompt(id, self.probe_bulk(&peer.bulk, PADDING_BYTES)).await {
                 sleep(STEP).await;
             }
         };
@@ -108,7 +108,10 @@ impl Peers {
                     peer.link(lane).open().await;
                     let is_answered = match lane {
                         Lane::Control => self.probe(id, None).await,
-                        Lane::Bulk => self.probe_bulk(&peer.bulk, is_padded && !self.is_transferring(id)).await,
+                        Lane::Bulk => {
+                            let padding = if is_padded && !self.is_transferring(id) { PADDING_BYTES } else { 0 };
+                            self.probe_bulk(&peer.bulk, padding).await
+                        }
                     };
                     if is_answered {
                         self.local().health.answered(id, lane);
@@ -227,12 +230,12 @@ impl Peers {
 
     /// Probes the bulk lane, and returns whether the peer answered. An earlier release isn't asked, and counts as
     /// answering.
-    async fn probe_bulk(&self, link: &Link, is_padded: bool) -> bool {
+    pub(super) async fn probe_bulk(&self, link: &Link, padding_bytes: usize) -> bool {
         let local = self.local();
         if local.health.is_earlier_release(link.id) {
             return true;
         }
-        let padding = Some(vec![0; if is_padded { PADDING_BYTES } else { 0 }]);
+        let padding = Some(vec![0; padding_bytes]);
         let probe = (local.probe(None), Report { padding, ..local.health.report(link.id) });
         link.request::<_, ()>(PROBE, &probe, MAX_TIMEOUT).await.is_ok()
     }

@@ -165,6 +165,8 @@ pub(crate) enum Bug {
     TrustsSilentWitness,
     /// A witness passes a check without fsyncing its log.
     ChecksWithoutFsync,
+    /// A witness counts as ready however slow its link is.
+    AcceptsSlowUplink,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.
     WitnessHidesWrongMtu,
 }

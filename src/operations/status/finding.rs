@@ -114,6 +114,8 @@ kinds! {
     ENTRIES_NOT_TAKEN: Raft "entries_not_taken", Warning, [],
         "Check the link's bandwidth and packet loss, and its MTU if you use jumbo frames.";
     UNSTABLE_LINK: Raft "unstable_link", Warning, [], "Check the link for packet loss.";
+    SLOW_LINK: Raft "slow_link", Warning, [],
+        "Check whether the link to the witness is throttled, or full of other traffic.";
     NO_QUORUM: Raft "no_quorum", Critical, [PowerCut], "Start the other members, or restore the network between them.";
     DIVERGED: Raft "diverged", Critical, [PowerCut],
         "Run `kontiki member remove`, move the member's data directory aside, and rejoin.";

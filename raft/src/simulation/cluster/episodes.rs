@@ -114,7 +114,10 @@ impl Cluster {
         if is_silent && readiness.is_some_and(|readiness| readiness.problem.is_none() && readiness.age < silence) {
             return Err("the witness is called ready as of a time when it was silent".into());
         }
+        self.fail_box_if_check_passes(at)
+    }
 
+    fn fail_box_if_check_passes(&mut self, at: usize) -> Result<(), String> {
         let survives = self.call(at, "the check", RECOVERY_MILLIS, |replica| async move {
             let readiness = replica.cluster_witness_readiness(true).await;
             readiness.iter().all(|(_, readiness)| readiness.problem.is_none()) && replica.problems().is_empty()

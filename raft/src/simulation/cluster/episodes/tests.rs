@@ -3,13 +3,14 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{EPISODES, Episode, FAILOVER_MILLIS, SMALL_BYTES, Trouble};
+use super::{EPISODES, Episode, FAILOVER_MILLIS, REPORT_MILLIS, SMALL_BYTES, Trouble, WITNESS};
 use crate::model::config::Timing;
 use crate::replica::Replica;
 use crate::simulation::cluster::failover::{check, kill};
 use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::Site;
-use crate::simulation::cluster::{Cluster, Node, Plan, RECOVERY_MILLIS, calm};
+use crate::simulation::cluster::{Cluster, Fault, Node, Plan, RECOVERY_MILLIS, calm};
+use crate::simulation::network::Uplink;
 use crate::simulation::{Bug, print_logs};
 
 /// The number of seeds within which an episode must detect its bug.
@@ -50,6 +51,19 @@ fn lose_follower_as_uplink_returns(cluster: &mut Cluster) -> Result<(), String> 
     cluster.expect_no_election(|cluster| cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS).map(drop))
 }
 
+/// At this rate, heartbeats and probes alone fill the modem's buffer.
+fn test_status_when_congested(cluster: &mut Cluster) -> Result<(), String> {
+    cluster.begin(u64::MAX, Fault::Throttle(32));
+    cluster.write_backlog()?;
+    cluster.run_for(REPORT_MILLIS)?;
+    let at = cluster.rng.random_range(0..WITNESS);
+    cluster.fail_box_if_check_passes(at)
+}
+
+fn distant(site: Site) -> Site {
+    Site { uplink: Some(Uplink { round_trip: 300, ..Uplink::MOBILE }), ..site }
+}
+
 /// The other tests would also pass with a witness that does none of this.
 #[test]
 fn witness_sleeps_wakes_skips_and_is_called_back() {
@@ -72,6 +86,27 @@ fn check_finds_a_witness_disk_that_has_just_become_slow() {
     let error = play(with_real_periods(), 0, Some(Bug::ChecksWithoutFsync), episode).expect_err("a planted bug");
     assert!(error.contains("isn't reported"), "{error}");
     check(play(with_real_periods(), 0, None, episode));
+}
+
+#[test]
+fn congested_uplink_is_reported_until_it_recovers() {
+    check(play(distant(Site::NAT), 0, None, |cluster| {
+        cluster.expect_no_election(|cluster| {
+            cluster.begin(u64::MAX, Fault::Throttle(32));
+            let is_reported = |cluster: &Cluster, at| cluster.problems(at).contains(&("n3".into(), "slow_link"));
+            cluster.until("both boxes report the link", |cluster| (0..WITNESS).all(|at| is_reported(cluster, at)))?;
+            cluster.heal();
+            cluster.until_healthy()
+        })
+    }));
+}
+
+#[test]
+#[ignore = "slow: tests/nightly witness-seeds"]
+fn congested_uplink_passes_the_check_only_if_a_failover_is_prompt() {
+    for site in [Site::NAT, Site::SLEEP].into_iter().flat_map(|site| [site, distant(site)]) {
+        (0..10).for_each(|seed| check(play(site, seed, None, test_status_when_congested)));
+    }
 }
 
 #[test]
@@ -147,7 +182,7 @@ fn failover_is_prompt_a_minute_after_a_long_outage() {
 #[ignore = "slow: tests/nightly witness-seeds"]
 fn planted_bugs_are_detected() {
     let upgrading = Site { upgrades: true, ..Site::SLOW };
-    let bugs: [(Bug, Site, Episode, &str); 14] = [
+    let bugs: [(Bug, Site, Episode, &str); 16] = [
         (Bug::SkipsOneEntryTooFar, Site::SLOW, Cluster::slow_down_disk, "has fsynced only"),
         (Bug::SkipsWhatAReplicaLacks, Site::SLOW, Cluster::swap_boxes, "has fsynced only"),
         (Bug::SkipsInJointConfiguration, Site::SLOW, Cluster::replace_any_member, "voters change"),
@@ -162,6 +197,8 @@ fn planted_bugs_are_detected() {
         (Bug::SleeperConfirmsReads, Site::SLEEP, Cluster::isolate_leader, "stale read"),
         (Bug::SleeperVotesWithoutAsking, Site::SLEEP, Cluster::split_lan, "a write"),
         (Bug::TrustsSilentWitness, Site::SLEEP, |cluster| cluster.test_status(Trouble::Outage), "called ready"),
+        (Bug::AcceptsSlowUplink, distant(Site::NAT), test_status_when_congested, "called ready"),
+        (Bug::AcceptsSlowUplink, distant(Site::SLEEP), test_status_when_congested, "called ready"),
     ];
     let mut failures = Vec::new();
     for (bug, site, episode, symptom) in bugs {
