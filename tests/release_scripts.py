@@ -85,15 +85,15 @@ class ReleaseCheck(Scratch):
 
 
 class Slowdown(Scratch):
-    def command(self, *costs):
+    def command(self, *ratios):
         header = "| work | Kontiki | baseline | ratio | spread |\n|---|--:|--:|--:|--:|\n| get | 1.5 | 3.0 | 2 | 4 % |\n"
-        for number, cost in enumerate(costs):
-            (self.work / str(number)).write_text(f"{header}| list pods, table | {cost} | 1,000 | 1 | 4 % |\n")
-        return f"'{TESTS}/slowdown' {' '.join(map(str, range(len(costs))))}"
+        for number, ratio in enumerate(ratios):
+            (self.work / str(number)).write_text(f"{header}| list pods, table | 2,000 | 1,000 | {ratio} | 4 % |\n")
+        return f"'{TESTS}/slowdown' {' '.join(map(str, range(len(ratios))))}"
 
     def test_median_of_any_row_decides(self):
-        self.expect(self.command("1,050", "2,000", "990"), 0, r"\+5.0 %")
-        self.expect(self.command("1,060", "1,060", "500"), 1, "slower than the baseline: list pods, table")
+        self.expect(self.command("0.953", "0.500", "1.01"), 0, r"\+4.9 %")
+        self.expect(self.command("0.952", "0.952", "2.00"), 1, "slower than the baseline: list pods, table")
 
     def test_missing_measurement_fails(self):
         self.expect(self.command("0"), 1, "without a measurement")

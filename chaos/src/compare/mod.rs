@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::value_parser;
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kontiki_arguments::{duration, ensure_usage};
 
 use self::servers::{Contender, REPLICAS, Servers};
@@ -68,6 +69,9 @@ pub struct Args {
     /// Duration of one round on one server in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1_000, value_parser = duration::milliseconds(1..=600_000))]
     round_time: u64,
+    /// Load all servers at the same time in each round. The ratios are steadier, but the servers share the machine
+    #[arg(long)]
+    simultaneous: bool,
     #[command(flatten)]
     size: Size,
     /// Keep the servers' data and logs in this directory. Default: a temporary directory
@@ -99,6 +103,7 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
         runs_rest == args.rest.kube_scheduler.is_some() && !controller_manager_is_unused,
         "--scenario rest, --kube-controller-manager and --kube-scheduler must be used together"
     );
+    ensure_usage!(!args.simultaneous || !scenarios.is_empty(), "--simultaneous needs a scenario with rounds");
     args.size.validate(&args.scenarios)?;
     args.stress.validate(runs_stress, controller_manager)?;
 
@@ -136,7 +141,7 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the single-operation scenarios. All servers stay up and take turns in each round, so that a change in the
+/// Runs the single-operation scenarios. All servers stay up and take part in each round, so that a change in the
 /// machine's speed affects them all.
 async fn operations(
     args: &Args,
@@ -163,18 +168,20 @@ async fn operations(
             }
             _ => (NAMESPACE, args.size),
         };
-        let mut samples = vec![Vec::new(); contenders.len()];
+        let mut rounds = Vec::new();
         for _ in 0..args.rounds {
-            for ((contender, servers), samples) in contenders.iter().zip(&mut running).zip(&mut samples) {
+            let turns = contenders.iter().zip(&mut running).map(|(contender, servers)| async move {
                 let label = || format!("{name}, {}", contender.name);
                 let report = servers.target.measure(scenario, namespace, size, length).await.with_context(label)?;
                 if let Some(error) = &report.first_error {
                     bail!("{}: {} requests have failed, the first with {error}", label(), report.errors);
                 }
-                samples.push(report.cpu_seconds_per_operation().context("no server process is known")? * 1e6);
-            }
+                Ok(report.cpu_seconds_per_operation().context("no server process is known")? * 1e6)
+            });
+            let at_once = if args.simultaneous { contenders.len() } else { 1 };
+            rounds.push(stream::iter(turns).buffered(at_once).try_collect().await?);
         }
-        tables::print_operation(name, samples);
+        println!("{}", tables::operation_row(name, &rounds));
     }
     try_join_all(running.into_iter().map(Servers::stop)).await.map(drop)
 }

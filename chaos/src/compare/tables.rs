@@ -63,14 +63,35 @@ pub fn print_operations_header(contenders: &[Contender], args: &Args) {
     print_header("work", contenders, &["spread"]);
 }
 
-/// Prints each contender's median. `samples` has the results of each contender's rounds. The last column is the largest
-/// spread, `(max - min) / median`, of any contender.
-pub fn print_operation(name: &str, mut samples: Vec<Vec<f64>>) {
-    samples.iter_mut().for_each(|rounds| rounds.sort_by(f64::total_cmp));
-    let median = |rounds: &Vec<f64>| (rounds[(rounds.len() - 1) / 2] + rounds[rounds.len() / 2]) / 2.0;
-    let spreads = samples.iter().map(|rounds| (rounds[rounds.len() - 1] - rounds[0]) / median(rounds));
-    let medians: Vec<f64> = samples.iter().map(median).collect();
-    println!("{} {:.0} % |", ratio_row(name, &medians), spreads.fold(0.0, f64::max) * 100.0);
+/// Formats each contender's median. Each of the `rounds` has a result per contender. Ratios are taken within a round,
+/// because the machine's speed changes between rounds. The last column is the largest spread of any contender.
+pub fn operation_row(name: &str, rounds: &[Vec<f64>]) -> String {
+    let results: Vec<_> = (0..rounds[0].len()).map(|at| Samples::new(rounds.iter().map(|round| round[at]))).collect();
+    let mut row = format!("| {name} | {} |", figure(results[0].median()));
+    for (at, result) in results.iter().enumerate().skip(1) {
+        let ratios = Samples::new(rounds.iter().map(|round| round[at] / round[0]));
+        row += &format!(" {} | {} |", figure(result.median()), figure(ratios.median()));
+    }
+    format!("{row} {:.0} % |", results.iter().map(Samples::spread).fold(0.0, f64::max) * 100.0)
+}
+
+/// One or more values, in ascending order.
+struct Samples(Vec<f64>);
+
+impl Samples {
+    fn new(values: impl Iterator<Item = f64>) -> Samples {
+        let mut values: Vec<f64> = values.collect();
+        values.sort_by(f64::total_cmp);
+        Samples(values)
+    }
+
+    fn median(&self) -> f64 {
+        (self.0[(self.0.len() - 1) / 2] + self.0[self.0.len() / 2]) / 2.0
+    }
+
+    fn spread(&self) -> f64 {
+        (self.0[self.0.len() - 1] - self.0[0]) / self.median()
+    }
 }
 
 pub(super) fn print_memory(contenders: &[Contender], reports: &[memory::Report]) {
@@ -153,7 +174,14 @@ pub fn print_rest(contenders: &[Contender], reports: &[rest::Report]) {
 
 #[cfg(test)]
 mod tests {
-    use super::figure;
+    use super::{figure, operation_row};
+
+    #[test]
+    fn ratio_ignores_a_machine_that_slows_down_within_one_round() {
+        let rounds = [[100.0, 110.0], [100.0, 220.0], [200.0, 220.0]].map(Vec::from);
+        assert_eq!(operation_row("get", &rounds), "| get | 100 | 220 | 1.10 | 100 % |");
+        assert_eq!(operation_row("get", &[vec![100.0]]), "| get | 100 | 0 % |");
+    }
 
     #[test]
     fn figures_have_three_significant_digits() {
