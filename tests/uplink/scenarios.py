@@ -132,7 +132,9 @@ def verdicts(shop: Shop) -> None:
     for quality in (OUTAGE, Quality(mtu=600)):
         shop.link.quality = quality
         assert_unsafe()
-        shop.report("status with a broken uplink", wait_until("the status answers", shop.status), "s", 2)
+        # The status always asks a witness without the sleep option for its report, and waits 2.5 s plus the slack.
+        limit = 5 if shop.options.awake else 2
+        shop.report("status with a broken uplink", wait_until("the status answers", shop.status), "s", limit)
         shop.link.quality = Quality()
         shop.settle()
 

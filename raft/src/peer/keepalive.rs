@@ -150,7 +150,7 @@ impl Peers {
     pub(crate) async fn witness_readiness(&self, contact: bool, within: Duration) -> Vec<(String, WitnessReadiness)> {
         let ask = |id| async move {
             let answers = self.local().health.own_condition().links.get(&id) != Some(&LinkFault::Unreachable);
-            let peer = self.get(id).filter(|peer| answers && peer.control.is_open())?;
+            let peer = self.get(id).filter(|peer| answers && peer.control.is_open() && !self.predates_sleep(id))?;
             let within = peer.control.adapt_timeout(within);
             let readiness: Option<WitnessReadiness> = peer.control.request(READINESS, &contact, within).await.ok()?;
             Some((self.name_of(id), readiness?))

@@ -49,6 +49,7 @@ impl Replica {
     }
 
     /// [`Replica::witness_readiness`] of each replica that answers, by name. With `contact`, each rehearses a wake first.
+    /// Without the sleep option, this lists only the replicas whose contact finds a fault that isn't a problem yet.
     #[doc(hidden)]
     pub fn cluster_witness_readiness(&self, contact: bool) -> BoxFuture<'_, Vec<(String, WitnessReadiness)>> {
         Box::pin(self.0.observer.uplink.check_all(contact))

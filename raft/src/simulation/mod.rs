@@ -167,6 +167,8 @@ pub(crate) enum Bug {
     ChecksWithoutFsync,
     /// A witness counts as ready however slow its link is.
     AcceptsSlowUplink,
+    /// A check doesn't contact a witness without the sleep option.
+    LeavesAwakeWitnessToProbes,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.
     WitnessHidesWrongMtu,
 }

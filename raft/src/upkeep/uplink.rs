@@ -1,5 +1,5 @@
 //! Sends a replica's keepalives to a sleeping witness, rehearses its wake, and knows from both whether the witness could
-//! take part in a failover (`model::sleep`).
+//! take part in a failover (`model::sleep`). On request, it also tests the link to a witness that never sleeps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const IDLE_PATIENCE: Duration = Duration::from_secs(2);
 const WAKE_PATIENCE: Duration = Duration::from_millis(150);
 /// How long a ready witness may take to catch up, on a fast link.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a rehearsal may take while an operator waits for it, on a fast link.
+/// How long a contact may take while an operator waits for it, on a fast link.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long another replica may take to report what it knows.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -36,7 +36,7 @@ const MAX_DOUBLINGS: u32 = 5;
 pub(crate) struct Uplink {
     route: Route,
     findings: Arc<Mutex<Findings>>,
-    /// When the last rehearsal on request began. Callers that waited for the lock meanwhile share its result.
+    /// When the last contact on request began. Callers that waited for the lock meanwhile share its result.
     last_contact: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
@@ -45,6 +45,8 @@ struct Findings {
     keepalive: Option<Finding>,
     /// Kept apart, because a keepalive can't refute a failed rehearsal.
     rehearsal: Option<Finding>,
+    /// What the last contact with a witness without the sleep option found.
+    fault_while_awake: Option<String>,
 }
 
 /// The result of the last keepalive or rehearsal.
@@ -262,27 +264,64 @@ impl Uplink {
         Some(WitnessReadiness { age: keepalive.at.elapsed(), problem })
     }
 
-    /// [`Uplink::readiness`], after a new keepalive and rehearsal if `contact` is set.
+    /// [`Uplink::readiness`], after a new keepalive and rehearsal if `contact` is set. A witness without the sleep option
+    /// has a readiness only if the contact finds a new fault.
     pub(crate) async fn check(&self, contact: bool) -> Option<WitnessReadiness> {
         let peers = &self.route.peers;
-        let witness = peers.local().sleep.sleeper()?;
-        let asked = Instant::now();
-        let rehearse = async {
-            let mut last_contact = self.last_contact.lock().await;
-            if last_contact.is_none_or(|began| began < asked) {
-                let began = Instant::now();
-                peers.retry(witness);
-                if self.keepalive(witness, peers.local().sleep.is_asleep().then_some(POLL_INTERVAL)).await {
-                    self.rehearse(witness).await;
-                }
-                *last_contact = Some(began);
-            }
+        let Some(witness) = peers.local().sleep.sleeper() else {
+            let problem = self.find_new_fault(self.witness().filter(|_| contact)?).await?;
+            return Some(WitnessReadiness { age: Duration::ZERO, problem: Some(problem) });
         };
+        let rehearse = self.share_contact(async {
+            peers.retry(witness);
+            if self.keepalive(witness, peers.local().sleep.is_asleep().then_some(POLL_INTERVAL)).await {
+                self.rehearse(witness).await;
+            }
+        });
         if contact && timeout(self.contact_timeout(witness), rehearse).await.is_err() {
-            let result = Err(format!("{} doesn't answer in time", peers.name_of(witness)));
+            let result = Err(self.too_late(witness));
             self.update(|findings| Finding::record(&mut findings.keepalive, peers.process_of(witness), result));
         }
         self.readiness()
+    }
+
+    /// Tests a witness without the sleep option, unless its fault is known. On a slow link, probes need several seconds
+    /// to find one.
+    async fn find_new_fault(&self, witness: NodeId) -> Option<String> {
+        #[cfg(test)]
+        if Host::has_bug(Bug::LeavesAwakeWitnessToProbes) {
+            return None;
+        }
+        let peers = &self.route.peers;
+        let name = peers.name_of(witness);
+        let is_link_faulty = peers.local().health.own_condition().links.contains_key(&witness);
+        if is_link_faulty || self.route.problems().iter().any(|problem| problem.member == name) {
+            return None;
+        }
+
+        let test = self.share_contact(async {
+            let result = peers.check_uplink(witness).await;
+            self.findings.lock().fault_while_awake = result.err();
+        });
+        match timeout(CONTACT_TIMEOUT, test).await {
+            Ok(()) => self.findings.lock().fault_while_awake.clone(),
+            Err(_) => Some(self.too_late(witness)),
+        }
+    }
+
+    /// Runs `contact`, unless another one begins and ends while this caller waits for its turn.
+    async fn share_contact(&self, contact: impl Future<Output = ()>) {
+        let asked = Instant::now();
+        let mut last_contact = self.last_contact.lock().await;
+        if last_contact.is_none_or(|began| began < asked) {
+            let began = Instant::now();
+            contact.await;
+            *last_contact = Some(began);
+        }
+    }
+
+    fn too_late(&self, witness: NodeId) -> String {
+        format!("{} doesn't answer in time", self.route.peers.name_of(witness))
     }
 
     fn contact_timeout(&self, witness: NodeId) -> Duration {
@@ -292,7 +331,8 @@ impl Uplink {
     /// [`Uplink::check`] on every replica that answers, by name.
     pub(crate) async fn check_all(&self, contact: bool) -> Vec<(String, WitnessReadiness)> {
         let peers = &self.route.peers;
-        let Some(witness) = peers.local().sleep.sleeper().filter(|_| !peers.local().is_witness()) else {
+        let witness = peers.local().sleep.sleeper().or_else(|| self.witness().filter(|_| contact));
+        let Some(witness) = witness.filter(|_| !peers.local().is_witness()) else {
             return Vec::new();
         };
         let within = REPORT_TIMEOUT + if contact { self.contact_timeout(witness) } else { Duration::ZERO };

@@ -64,7 +64,7 @@ pub(crate) async fn answer(server: &Arc<Server>, head: &Parts, query: &Query) ->
 }
 
 /// The status of the control plane, as this replica sees it. With `run_checks`, all members check themselves first.
-/// A sleeping witness takes part only with `contact_witness`.
+/// A sleeping witness takes part only with `contact_witness`, which also tests the links to any witness.
 async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: bool) -> Value {
     let replica = &server.context.replica;
     // This comes first, so that the other checks neither crowd it off a narrow link, nor wait for a dead link again.
@@ -88,6 +88,7 @@ async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: 
     let running = members.iter().flatten().filter(|status| !status.is_witness() && status.role != Role::Learner);
     let running: Vec<&str> = running.map(|status| status.name.as_str()).collect();
     summary.sleeping_witness = SleepingWitness::of(replica, &running, &readiness);
+    summary.new_witness_fault = witness::new_fault(replica, &running, &readiness);
     if let Some(backup) = &mut summary.backup {
         backup.confirm(server.status.lacks_changes(replica, HISTORY_TIMEOUT).await);
     }
@@ -169,17 +170,25 @@ fn describe_members(
         if let Some(witness) = summary.sleeping_witness.as_ref().filter(|witness| fields["name"] == witness.name) {
             apply_readiness(witness, &mut fields);
         }
+        if let Some(fault) = summary.new_witness_fault.as_ref().filter(|fault| fields["name"] == fault.member) {
+            supply_problems(json!([fault.message]), &mut fields);
+        }
         descriptions.push(fields);
     }
     descriptions.sort_by(|left, right| left["name"].as_str().cmp(&right["name"].as_str()));
     descriptions
 }
 
+/// Sets a member's problems, unless probes have found some.
+fn supply_problems(problems: Value, fields: &mut Value) {
+    if fields["problems"].as_array().is_none_or(Vec::is_empty) {
+        fields["problems"] = problems;
+    }
+}
+
 /// Makes commands of every version judge a sleeping witness by its readiness, and not by its lag.
 fn apply_readiness(witness: &SleepingWitness, fields: &mut Value) {
-    if fields["problems"].as_array().is_none_or(Vec::is_empty) {
-        fields["problems"] = json!(witness.problems);
-    }
+    supply_problems(json!(witness.problems), fields);
     fields["asleep"] = json!(witness.asleep);
     if witness.asleep
         && let Some(fields) = fields.as_object_mut()

@@ -24,6 +24,9 @@ pub struct Summary {
     /// `None` unless a voting witness has `--witness-sleep`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleeping_witness: Option<SleepingWitness>,
+    /// Sent among the findings.
+    #[serde(skip)]
+    pub(super) new_witness_fault: Option<Finding>,
     feature_level: u32,
     kubernetes: Option<release::Report>,
     pub backup: Option<Report>,
@@ -48,6 +51,7 @@ impl Summary {
         Summary {
             stranded: replica.stranded(),
             sleeping_witness: SleepingWitness::seen_by(replica),
+            new_witness_fault: None,
             feature_level: replica.store().level(),
             kubernetes: Some(release::Report::of(&server.context)),
             backup: backup.and_then(|backup| backup.report(&view)),
@@ -82,6 +86,7 @@ impl Summary {
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.no_redundancy().map(|text| STRANDED.at("", text)));
         findings.extend(self.sleeping_witness.iter().flat_map(SleepingWitness::findings));
+        findings.extend(self.new_witness_fault.clone());
         for problem in self.virtual_ip.iter().flat_map(|state| &state.problems) {
             let finding = VIRTUAL_IP.at(&problem.member, format!("the virtual IP has a problem. {}", problem.message));
             findings.push(finding.because(problem.cause.as_str()).critical_if(problem.is_outage()));

@@ -1,4 +1,4 @@
-//! The status of a witness with `--witness-sleep`, whose link is metered. What must never happen:
+//! The status of a witness, above all of one with `--witness-sleep`, whose link is metered. What must never happen:
 //!
 //! - The witness counts as healthy although a running replica lacks recent evidence that it could fail over with the witness.
 //! - The traffic on its link grows with the number of status requests, unless they ask for a contact or the witness is awake.
@@ -85,6 +85,20 @@ impl SleepingWitness {
         }
         findings
     }
+}
+
+/// What a contact has just found wrong with a voting witness that never sleeps.
+pub(super) fn new_fault(
+    replica: &Replica,
+    running: &[&str],
+    evidence: &[(String, WitnessReadiness)],
+) -> Option<Finding> {
+    let is_awake_witness = |info: &MemberInfo| info.is_witness() && info.voter && !replica.witness_sleeps();
+    let witness = replica.members().into_iter().find(is_awake_witness)?.member.name;
+    let answered: Vec<&str> =
+        evidence.iter().map(|(name, _)| name.as_str()).filter(|name| running.contains(name)).collect();
+    let problems = evidence_age(&witness, &answered, evidence).err()?;
+    Some(WITNESS_NOT_READY.at(&witness, problems.join("; ")))
 }
 
 /// The age of the oldest evidence, or the problems. Either replica may be the survivor, so each needs evidence of its own.

@@ -103,7 +103,7 @@ impl Cluster {
         self.begin_trouble(trouble);
         let began = self.network.now();
         self.write_backlog()?;
-        let wait = if self.plan.site.sleep.is_some() { self.rng.random_range(0..4_000) } else { REPORT_MILLIS };
+        let wait = self.rng.random_range(0..REPORT_MILLIS);
         self.run_for(wait)?;
 
         // An answer may have been on its way.

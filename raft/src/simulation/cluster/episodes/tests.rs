@@ -89,6 +89,21 @@ fn check_finds_a_witness_disk_that_has_just_become_slow() {
 }
 
 #[test]
+fn check_finds_a_new_fault_of_a_witness_that_never_sleeps() {
+    let episode: Episode = |cluster| {
+        let leader = cluster.leader();
+        cluster.inject_fault(1 - leader, LastingFault::SendsNothingLarge, &[WITNESS]);
+        let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
+        let readiness = cluster.call(leader, "the check", RECOVERY_MILLIS, contact)?;
+        let blames_mtu = readiness.iter().any(|(_, it)| it.problem.as_ref().is_some_and(|text| text.contains("MTU")));
+        if blames_mtu { Ok(()) } else { Err(format!("the wrong MTU isn't reported: {readiness:?}")) }
+    };
+    let error = play(distant(Site::NAT), 0, Some(Bug::LeavesAwakeWitnessToProbes), episode).expect_err("a planted bug");
+    assert!(error.contains("isn't reported"), "{error}");
+    check(play(distant(Site::NAT), 0, None, episode));
+}
+
+#[test]
 fn congested_uplink_is_reported_until_it_recovers() {
     check(play(distant(Site::NAT), 0, None, |cluster| {
         cluster.expect_no_election(|cluster| {
