@@ -72,11 +72,13 @@ async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: 
         timeout(WITNESS_TIMEOUT, replica.cluster_witness_readiness(contact_witness)).await.unwrap_or_default();
     let is_witness_ready = !readiness.is_empty() && readiness.iter().all(|(_, readiness)| readiness.problem.is_none());
     let freshness = if contact_witness && is_witness_ready { Freshness::NowWithWitness } else { Freshness::Now };
+    // On a slow link, the witness's report could take the rest of the command's time.
+    let skips_witness = !replica.witness_sleeps() && !readiness.is_empty();
 
     let own_checks = server.status.reports.fetch(replica, run_checks.then(|| replica.id()).into_iter(), freshness);
     let checklist = async { if run_checks { Some(crate::keys::checklist::open_items(server).await) } else { None } };
     let (members, written_per_day, (), checklist) = tokio::join!(
-        query_members(server, run_checks.then_some(freshness)),
+        query_members(server, run_checks.then_some(freshness), skips_witness),
         replica.cluster_wear(),
         own_checks,
         checklist
@@ -113,8 +115,9 @@ async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: 
     response
 }
 
-/// Gets the Raft status of all members. With `checks`, also refreshes the reports of the other members.
-async fn query_members(server: &Server, checks: Option<Freshness>) -> Vec<MemberStatus> {
+/// Gets the Raft status of all members. With `checks`, also refreshes the reports of the other members, except for the
+/// witness's if `skips_witness` is set.
+async fn query_members(server: &Server, checks: Option<Freshness>, skips_witness: bool) -> Vec<MemberStatus> {
     let replica = &server.context.replica;
     let members = match witness::member(replica) {
         None => replica.cluster_status().await,
@@ -127,10 +130,11 @@ async fn query_members(server: &Server, checks: Option<Freshness>) -> Vec<Member
     };
     if let Some(freshness) = checks {
         // Don't wait a second time for a member that didn't respond.
-        let reachable = || members.iter().flatten().map(|member| member.id);
+        let reachable = || members.iter().flatten();
         let reports = &server.status.reports;
-        reports.retain(|id| reachable().any(|member| member == id));
-        reports.fetch(replica, reachable().filter(|id| *id != replica.id()), freshness).await;
+        reports.retain(|id| reachable().any(|member| member.id == id));
+        let wanted = reachable().filter(|member| member.id != replica.id() && !(skips_witness && member.is_witness()));
+        reports.fetch(replica, wanted.map(|member| member.id), freshness).await;
     }
     members
 }
