@@ -1,5 +1,5 @@
-//! The members whose removal this replica has applied. Only these are told that they were removed. A membership alone
-//! can't tell them from members that joined after it.
+//! The members whose removal this replica has applied, or has heard of from another replica. Only these are told that
+//! they were removed. A membership alone can't tell them from members that joined after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ pub(crate) struct FormerMembers {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RemovedMember {
     id: NodeId,
+    /// Empty if another replica has reported the removal.
     name: String,
     was_voter: bool,
 }
@@ -58,6 +59,19 @@ impl FormerMembers {
                 members.push(RemovedMember { id, name: member.name.clone(), was_voter });
             }
             members.drain(..members.len().saturating_sub(MAX_FORMER_MEMBERS));
+        });
+    }
+
+    /// Adds the removals that another replica reports, because a snapshot has no record of them. `reported` is like
+    /// [`FormerMembers::ids`].
+    pub(crate) fn learn(&self, reported: impl IntoIterator<Item = (NodeId, bool)>) {
+        self.change(|members| {
+            // Their age is unknown, so they count as the oldest and displace no other.
+            for (id, was_voter) in reported {
+                if members.len() < MAX_FORMER_MEMBERS && members.iter().all(|removed| removed.id != id) {
+                    members.insert(0, RemovedMember { id, name: String::new(), was_voter });
+                }
+            }
         });
     }
 

@@ -107,6 +107,8 @@ pub(crate) enum Bug {
     FoundsAgain,
     /// A replica stops if any peer's membership lacks it.
     BelievesAnyRemoval,
+    /// A replica knows only the removals that it has applied itself.
+    LearnsNoRemovals,
     /// A replica leads although it knows that its log lacks committed entries.
     IgnoresMissingEntries,
     /// A replica follows a leader that contradicts its committed entries.

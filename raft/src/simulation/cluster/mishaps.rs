@@ -443,12 +443,20 @@ impl Cluster {
 
 /// Runs a scenario on three machines and a spare one, whose logs are purged soon. All are off at first.
 fn play(has_witness: bool, scenario: impl FnOnce(&mut Cluster) -> Result<(), String>) {
+    check(play_with_bug(has_witness, None, scenario));
+}
+
+fn play_with_bug(
+    has_witness: bool,
+    bug: Option<Bug>,
+    scenario: impl FnOnce(&mut Cluster) -> Result<(), String>,
+) -> Result<(), String> {
     print_logs();
     let limits = Limits { checkpoint_entries: 10, trailing_entries: 5, ..calm().limits };
-    let mut cluster = Cluster::with_mishaps(Plan { has_witness, limits, ..calm() }, StdRng::seed_from_u64(0), None);
+    let mut cluster = Cluster::with_mishaps(Plan { has_witness, limits, ..calm() }, StdRng::seed_from_u64(0), bug);
     let result = scenario(&mut cluster);
     cluster.nodes.iter_mut().for_each(super::Node::end);
-    check(result);
+    result
 }
 
 /// The image elects itself in the term in which the others have joined, so its entries have the ids of theirs. The others
@@ -487,6 +495,33 @@ fn old_image_that_repeats_a_term_stops() {
             cluster.until_ready(&[1, 2])
         });
     }
+}
+
+/// Only the witness has applied the removal, and its word stops no replica.
+#[test]
+fn removed_disk_stops_after_both_replicas_were_replaced() {
+    let scenario = |cluster: &mut Cluster| {
+        cluster.found()?;
+        let image = cluster.take_image(1);
+        for (replaced, through) in [(1, 0), (0, 1)] {
+            cluster.until_ready(&[0, 1, 2])?;
+            // The removal is purged from the log before the next replica joins.
+            cluster.switch_off(replaced);
+            cluster.manage(through, Operation::Remove { name: format!("n{}", replaced + 1) })?;
+            cluster.wait(2000)?;
+            cluster.rejoin(replaced, through)?;
+        }
+        cluster.until_ready(&[0, 1, 2])?;
+        cluster.take_out(1)?;
+        cluster.install(1, &image);
+        cluster.switch_on(1);
+        cluster.until_stopped(1)?;
+        assert!(cluster.mishaps().stopped[&1].contains("removed"));
+        cluster.until_ready(&[0, 2])
+    };
+    let error = play_with_bug(true, Some(Bug::LearnsNoRemovals), scenario).expect_err("a planted bug");
+    assert!(error.contains("replica 1 stops"), "{error}");
+    play(true, scenario);
 }
 
 #[test]
