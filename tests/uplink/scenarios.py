@@ -150,7 +150,9 @@ def verdicts(shop: Shop) -> None:
     assert_unsafe()
     shop.network.set_routed(follower, True)
     shop.settle()
-    shop.admin("n1", "ok-to-stop n2")
+    # The checks' own traffic must not make a sound link look unstable.
+    for _ in range(8):
+        shop.admin("n1", "ok-to-stop n2")
 
     shop.link.quality = OUTAGE
     alarm = wait_until("a finding", lambda: 'member="w1",part="raft"' in shop.request("n1", "/metrics")[1], pause=1)

@@ -27,7 +27,8 @@ const CALLBACK_PATIENCE: Duration = Duration::from_secs(1);
 /// Fills a whole Ethernet packet. Keepalives are small, and would hide a wrong MTU.
 const PADDING_BYTES: usize = 1500;
 /// A failover takes about four times as long as a transfer of this many bytes and its answer.
-const SPEED_TEST_BYTES: usize = 3 * PADDING_BYTES;
+const SPEED_TEST_BYTES: usize = SPEED_TEST_PACKETS as usize * PADDING_BYTES;
+const SPEED_TEST_PACKETS: u32 = 3;
 const MAX_SPEED_TEST_TIME: Duration = Duration::from_millis(1200);
 /// The fastest transfer counts, because one may lose a packet, or share the link with the other replica's test.
 const SPEED_TEST_TRANSFERS: u32 = 3;
@@ -129,9 +130,22 @@ impl Peers {
         if Host::has_bug(Bug::AcceptsSlowUplink) {
             return Ok(());
         }
-        for _ in 0..SPEED_TEST_TRANSFERS {
+        let arrives = async |bytes, limit| {
             let began = Instant::now();
-            if self.probe_bulk(&peer.bulk, SPEED_TEST_BYTES).await && began.elapsed() <= MAX_SPEED_TEST_TIME {
+            self.probe_bulk(&peer.bulk, bytes).await && began.elapsed() <= limit
+        };
+
+        // On a narrow link, a probe that waits behind the whole transfer looks like a lost packet. If one packet needs only
+        // its share of the time, the transfer would pass too.
+        let is_probed = !self.local().sleep.pauses(id);
+        #[cfg(test)]
+        let is_probed = is_probed && !Host::has_bug(Bug::AlwaysSendsLongSpeedTest);
+        if is_probed && arrives(PADDING_BYTES, MAX_SPEED_TEST_TIME / SPEED_TEST_PACKETS).await {
+            return Ok(());
+        }
+
+        for _ in 0..SPEED_TEST_TRANSFERS {
+            if arrives(SPEED_TEST_BYTES, MAX_SPEED_TEST_TIME).await {
                 return Ok(());
             }
         }

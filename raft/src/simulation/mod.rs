@@ -171,6 +171,8 @@ pub(crate) enum Bug {
     AcceptsSlowUplink,
     /// A check doesn't contact a witness without the sleep option.
     LeavesAwakeWitnessToProbes,
+    /// Every check sends a burst that delays the probes of a witness that is awake.
+    AlwaysSendsLongSpeedTest,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.
     WitnessHidesWrongMtu,
 }

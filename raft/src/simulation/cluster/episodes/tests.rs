@@ -104,6 +104,25 @@ fn check_finds_a_new_fault_of_a_witness_that_never_sleeps() {
 }
 
 #[test]
+fn repeated_checks_pass_on_a_sound_mobile_link() {
+    let episode: Episode = |cluster| {
+        for number in 0..20 {
+            let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
+            let readiness = cluster.call(cluster.leader(), "the check", RECOVERY_MILLIS, contact)?;
+            cluster.run_for(700)?;
+            let problems: Vec<_> = (0..WITNESS).flat_map(|at| cluster.problems(at)).collect();
+            if !problems.is_empty() || readiness.iter().any(|(_, it)| it.problem.is_some()) {
+                return Err(format!("check {number} raises a false alarm: {problems:?} {readiness:?}"));
+            }
+        }
+        Ok(())
+    };
+    let error = play(Site::NAT, 0, Some(Bug::AlwaysSendsLongSpeedTest), episode).expect_err("a planted bug");
+    assert!(error.contains("false alarm"), "{error}");
+    (0..3).for_each(|seed| check(play(Site::NAT, seed, None, episode)));
+}
+
+#[test]
 fn congested_uplink_is_reported_until_it_recovers() {
     check(play(distant(Site::NAT), 0, None, |cluster| {
         cluster.expect_no_election(|cluster| {
