@@ -12,7 +12,6 @@ use kontiki_backup::sender::Backup;
 use kontiki_base::request::Query;
 use kontiki_raft::{MemberInfo, NodeId, Replica, ReplicaStatus, Role, Unreachable};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use super::off_site::OffSite;
 use super::reports::Freshness;
@@ -26,8 +25,6 @@ use crate::{Server, top};
 
 /// How long the status waits for the change history, whose disk may hang.
 const HISTORY_TIMEOUT: Duration = Duration::from_millis(500);
-/// A witness that takes longer to prove its readiness counts as not ready. Commands wait 10 s for the whole status.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(7);
 /// The fields that are outdated for a witness that sleeps.
 const POSITION_FIELDS: [&str; 5] = ["term", "leader", "lastLogIndex", "committedIndex", "appliedIndex"];
 
@@ -68,8 +65,7 @@ pub(crate) async fn answer(server: &Arc<Server>, head: &Parts, query: &Query) ->
 async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: bool) -> Value {
     let replica = &server.context.replica;
     // This comes first, so that the other checks neither crowd it off a narrow link, nor wait for a dead link again.
-    let readiness =
-        timeout(WITNESS_TIMEOUT, replica.cluster_witness_readiness(contact_witness)).await.unwrap_or_default();
+    let readiness = witness::evidence_in_time(replica.name(), replica.cluster_witness_readiness(contact_witness)).await;
     let is_witness_ready = !readiness.is_empty() && readiness.iter().all(|(_, readiness)| readiness.problem.is_none());
     let freshness = if contact_witness && is_witness_ready { Freshness::NowWithWitness } else { Freshness::Now };
     // On a slow link, the witness's report could take the rest of the command's time.

@@ -9,7 +9,7 @@ use kontiki_api::time::Time;
 use kontiki_raft::{MemberInfo, Replica, ReplicaStatus, Role, Unreachable, WitnessReadiness};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::finding::{FAST_FAILOVER, Finding, UNREACHABLE, WITNESS_NOT_READY};
 pub use super::workloads::has_fast_failover;
@@ -21,6 +21,8 @@ pub const LET_SLEEP: &str = "letWitnessSleep";
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// Older evidence of readiness doesn't count. This spans two keepalives.
 const READINESS_LIFETIME: Duration = Duration::from_secs(60);
+/// A witness that takes longer to prove its readiness counts as not ready. Commands wait 10 s for the whole status.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The cluster's witness, if it has `--witness-sleep`. It may be awake at the moment.
 pub(super) fn member(replica: &Replica) -> Option<MemberInfo> {
@@ -85,6 +87,18 @@ impl SleepingWitness {
         }
         findings
     }
+}
+
+/// Waits for the replicas' evidence. Running out of time is a problem of its own, because for a witness that never sleeps,
+/// no evidence means that no fault was found.
+pub(super) async fn evidence_in_time(
+    own_name: &str,
+    evidence: impl Future<Output = Vec<(String, WitnessReadiness)>>,
+) -> Vec<(String, WitnessReadiness)> {
+    timeout(CONTACT_TIMEOUT, evidence).await.unwrap_or_else(|_| {
+        let problem = Some(format!("the test of the links takes more than {CONTACT_TIMEOUT:?}"));
+        vec![(own_name.to_owned(), WitnessReadiness { age: Duration::ZERO, problem })]
+    })
 }
 
 /// What a contact has just found wrong with a voting witness that never sleeps.
@@ -161,6 +175,13 @@ mod tests {
             replica.to_owned(),
             WitnessReadiness { age: Duration::from_secs(seconds), problem: problem.map(str::to_owned) },
         )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn contact_that_never_ends_is_a_problem() {
+        let evidence = evidence_in_time("n1", std::future::pending()).await;
+        let problems = evidence_age("w1", &["n1"], &evidence).unwrap_err();
+        assert_eq!(problems, ["n1 could not fail over with w1: the test of the links takes more than 7s"]);
     }
 
     #[test]
