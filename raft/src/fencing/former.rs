@@ -28,6 +28,7 @@ struct RemovedMember {
     id: NodeId,
     /// Empty if another replica has reported the removal.
     name: String,
+    /// False for a reported removal too. It may have happened on the other side of a fork, and must not decide one.
     was_voter: bool,
 }
 
@@ -37,7 +38,7 @@ impl FormerMembers {
         Ok(FormerMembers { log: log.clone(), members: Arc::new(Mutex::new(members)) })
     }
 
-    /// The ids, and whether each was a voter.
+    /// The ids, and whether this replica has applied the removal of each as a voter.
     pub(crate) fn ids(&self) -> BTreeMap<NodeId, bool> {
         self.members.lock().iter().map(|removed| (removed.id, removed.was_voter)).collect()
     }
@@ -62,14 +63,13 @@ impl FormerMembers {
         });
     }
 
-    /// Adds the removals that another replica reports, because a snapshot has no record of them. `reported` is like
-    /// [`FormerMembers::ids`].
-    pub(crate) fn learn(&self, reported: impl IntoIterator<Item = (NodeId, bool)>) {
+    /// Adds the removals that another replica reports, because a snapshot has no record of them.
+    pub(crate) fn learn(&self, reported: impl IntoIterator<Item = NodeId>) {
         self.change(|members| {
             // Their age is unknown, so they count as the oldest and displace no other.
-            for (id, was_voter) in reported {
+            for id in reported {
                 if members.len() < MAX_FORMER_MEMBERS && members.iter().all(|removed| removed.id != id) {
-                    members.insert(0, RemovedMember { id, name: String::new(), was_voter });
+                    members.insert(0, RemovedMember { id, name: String::new(), was_voter: false });
                 }
             }
         });

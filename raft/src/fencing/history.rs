@@ -29,7 +29,7 @@ pub(crate) struct HistorySummary {
     pub(crate) membership: Option<LogPosition>,
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) voters: BTreeSet<NodeId>,
-    /// The members whose removal this replica knows of, and whether each was a voter.
+    /// The members whose removal this replica knows of, and whether it has applied that removal of a voter itself.
     pub(crate) former: BTreeMap<NodeId, bool>,
     /// Whether the replica is in contact with a quorum, which therefore continues this history.
     pub(crate) has_quorum: bool,

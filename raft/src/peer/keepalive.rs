@@ -135,8 +135,8 @@ impl Peers {
             self.probe_bulk(&peer.bulk, bytes).await && began.elapsed() <= limit
         };
 
-        // On a narrow link, a probe that waits behind the whole transfer looks like a lost packet. If one packet needs only
-        // its share of the time, the transfer would pass too.
+        // On a narrow link, a probe that waits behind the whole transfer looks like a lost packet. At a constant rate,
+        // the transfer would pass too if one packet needs only its share of the time.
         let is_probed = !self.local().sleep.pauses(id);
         #[cfg(test)]
         let is_probed = is_probed && !Host::has_bug(Bug::AlwaysSendsLongSpeedTest);

@@ -171,19 +171,19 @@ impl Local {
         self.uptime.inherit(&peer.claim);
         if !is_witness(peer.hello.node) {
             self.terms.note_reported(peer.hello.node, &peer.history.terms, peer.history.applied);
-            self.learn_removals(&peer.history);
         }
-        Ok(())
+        self.learn_removals(peer)
     }
 
-    /// Skips the members that this replica knows. It has yet to apply their removal, or they have returned since.
-    fn learn_removals(&self, reported: &HistorySummary) {
+    fn learn_removals(&self, peer: &Introduction) -> Result<(), Refusal> {
         #[cfg(test)]
         if Host::has_bug(Bug::LearnsNoRemovals) {
-            return;
+            return Ok(());
         }
-        let is_unknown = |id: NodeId| id != self.hello.node && !self.book.has_id(id);
-        self.former.learn(reported.former.clone().into_iter().filter(|(id, _)| is_unknown(*id)));
+        let removals = self.knowledge(&peer.hello)?.credible_removals(peer);
+        // The book also has the members whose entry this replica has yet to apply.
+        self.former.learn(removals.into_iter().filter(|id| !self.book.has_id(*id)));
+        Ok(())
     }
 
     fn handle_other_cluster(&self, peer: &Hello, address: &str, must_stop: bool) {

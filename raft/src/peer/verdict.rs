@@ -105,6 +105,16 @@ impl Knowledge {
         })
     }
 
+    /// The removals that this member adopts from an accepted peer. It skips its own members: it has yet to apply their
+    /// removal, or they have returned since.
+    pub(super) fn credible_removals(&self, peer: &Introduction) -> Vec<NodeId> {
+        if is_witness(peer.hello.node) || !self.trusts_evidence() {
+            return Vec::new();
+        }
+        let is_member = |id: &NodeId| *id == self.node || self.history.members.contains(id);
+        peer.history.former.keys().copied().filter(|id| !is_member(id)).collect()
+    }
+
     /// The younger of two processes stops. The peer's uptime is outdated by the network delay, so two processes that
     /// started together would each consider itself the older one. The lower process ID therefore gets 1 % more uptime.
     fn yields_to_copy(&self, peer: &Introduction) -> bool {
@@ -254,6 +264,21 @@ mod tests {
         for (row, (changes, expected)) in table.iter().enumerate() {
             let (own, peer) = meeting(changes);
             assert_eq!(own.judge_identity(&peer), *expected, "row {row}");
+        }
+    }
+
+    #[test]
+    fn removals_of_strangers_are_adopted_from_trusted_replicas() {
+        let reports: Change = |_, peer| peer.history.former = [(OWN, true), (WITNESS, true), (7, true)].into();
+        let table: &[(&[Change], &[NodeId])] = &[
+            (&[reports], &[7]),
+            (&[reports, NO_STATE], &[7, WITNESS]),
+            (&[reports, FROM_WITNESS], &[]),
+            (&[reports, REMOVED_NAME], &[]),
+        ];
+        for (row, (changes, expected)) in table.iter().enumerate() {
+            let (own, peer) = meeting(changes);
+            assert_eq!(own.credible_removals(&peer), *expected, "row {row}");
         }
     }
 
