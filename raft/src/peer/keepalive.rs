@@ -55,9 +55,9 @@ impl Peers {
         self.level_of(id).is_some_and(|known| known < level::SKIPS)
     }
 
-    /// Tells the witness this replica's mode, and learns whether it has the sleep option. Both connections are replaced
+    /// Tells the witness this replica's mode, and returns whether it has the sleep option. Both connections are replaced
     /// if the answer is late by `patience`.
-    pub(crate) async fn send_keepalive(&self, id: NodeId, patience: Option<Duration>) -> Result<(), String> {
+    pub(crate) async fn send_keepalive(&self, id: NodeId, patience: Option<Duration>) -> Result<bool, String> {
         let local = self.local();
         let peer = self.get(id).ok_or("the witness is not a member")?;
         let round_trip = local.measurements.round_trip(id);
@@ -83,12 +83,13 @@ impl Peers {
         })?;
 
         local.health.answered(id, Lane::Control);
-        local.sleep.set_sleeper(answer.is_some().then_some(id));
+        let has_option = answer.is_some();
+        local.sleep.set_sleeper(has_option.then_some(id));
         if let Some((probe, report)) = answer {
             local.note_probe(id, probe);
             local.health.note_report(id, report);
         }
-        Ok(())
+        Ok(has_option)
     }
 
     /// Fails if the witness has reported a disk fault, or if the connection for entries doesn't work.
@@ -120,7 +121,9 @@ impl Peers {
             }
             Ok(CheckAnswer { can_fsync: false, .. }) => Err(format!("the disk of {name} hangs or is too slow")),
             Ok(_) => self.test_speed(id, &peer).await,
-            Err(error) => Err(format!("{name} doesn't answer a large message ({error}): check the uplink's MTU")),
+            Err(error) => Err(format!(
+                "{name} doesn't answer a large message ({error}): check that it runs, and the uplink's MTU"
+            )),
         }
     }
 

@@ -173,6 +173,8 @@ pub(crate) enum Bug {
     LeavesAwakeWitnessToProbes,
     /// Every check sends a burst that delays the probes of a witness that is awake.
     AlwaysSendsLongSpeedTest,
+    /// A new replica that replays the log keeps the witness awake for good.
+    ForgetsSleepOption,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.
     WitnessHidesWrongMtu,
 }

@@ -43,6 +43,8 @@ pub(crate) struct Uplink {
 #[derive(Default)]
 struct Findings {
     keepalive: Option<Finding>,
+    /// Whether the last answer to a keepalive announced the sleep option.
+    has_sleep_option: bool,
     /// Kept apart, because a keepalive can't refute a failed rehearsal.
     rehearsal: Option<Finding>,
     /// What the last contact with a witness without the sleep option found.
@@ -128,8 +130,12 @@ impl Uplink {
         let Some(last) = last else { return true };
         let has_failed = last.problem.is_some();
         let is_time = last.at.elapsed() >= last.pause(POLL_INTERVAL, gate.periods.keepalive);
+        // The gate forgets the option while this replica replays a membership from before the witness joined.
+        let has_forgotten_option = findings.has_sleep_option;
+        #[cfg(test)]
+        let has_forgotten_option = has_forgotten_option && !Host::has_bug(Bug::ForgetsSleepOption);
         match mode {
-            _ if !gate.is_enabled() => has_failed,
+            _ if !gate.is_enabled() => has_failed || has_forgotten_option,
             Mode::Asleep => is_time || (!has_failed && !peers.is_connected(witness)),
             Mode::Awake => is_time || has_failed,
             // Each one keeps the leader awake, if there is one.
@@ -144,7 +150,8 @@ impl Uplink {
         // Read first: the witness may restart right after its answer.
         let process = peers.process_of(witness);
         let exchange = async {
-            peers.send_keepalive(witness, patience).await?;
+            let has_sleep_option = peers.send_keepalive(witness, patience).await?;
+            self.findings.lock().has_sleep_option = has_sleep_option;
             if peers.local().sleep.is_enabled() {
                 peers.check_takes_entries(witness, patience).await?;
             }

@@ -82,7 +82,7 @@ impl Cluster {
         self.found()?;
         for _ in 0..SINGLE_MISHAPS {
             if self.may_fall_asleep() && self.rng.random() {
-                self.doze()?;
+                self.until("the witness sleeps", |cluster| !cluster.may_fall_asleep())?;
             }
             self.single_mishap()?;
         }
