@@ -81,6 +81,8 @@ struct CompiledCrd {
     read_rules: Arc<ReadRules>,
     /// The same for clients of tables, which also depend on the printer columns.
     table_rules: Arc<ReadRules>,
+    /// The lowest version number that was compiled since `read_rules` last changed. Version numbers only grow.
+    first_version_number: u64,
     retirement: Arc<Retirement>,
 }
 
@@ -141,8 +143,15 @@ impl Index for CrdIndex {
         let read_rules = ReadRules::new(record, &object, hash_for_objects).or_same(previous.map(|crd| &crd.read_rules));
         let table_rules =
             ReadRules::new(record, &object, hash_for_tables).or_same(previous.map(|crd| &crd.table_rules));
-        let resources = custom_resources(&Arc::new(Definition::compile(&object)));
-        let compiled = CompiledCrd { version, resources, state, read_rules, table_rules, retirement: Arc::default() };
+        let definition = Arc::new(Definition::compile(&object));
+        let first_version_number = match previous {
+            Some(previous) if Arc::ptr_eq(&previous.read_rules, &read_rules) => previous.first_version_number,
+            _ => definition.versions.iter().map(|version| version.number).min().unwrap_or_default(),
+        };
+        let resources = custom_resources(&definition);
+        let retirement = Arc::default();
+        let compiled =
+            CompiledCrd { version, resources, state, read_rules, table_rules, first_version_number, retirement };
         self.by_key.insert(record.key.clone(), compiled);
         self.generation += 1;
     }
@@ -302,6 +311,11 @@ impl Types {
     /// this stays true after the newer CRD has been deleted.
     pub(crate) fn is_superseded(&self, resource: &Arc<Resource>, retirement: &Retirement) -> bool {
         self.read_entry(resource, |entry| !entry.has(resource)).unwrap_or_else(|| !retirement.was_deleted.load(Relaxed))
+    }
+
+    /// Returns the lowest version number that has the current read rules of a custom type, or 0 if there are none.
+    pub(crate) fn first_version_number(&self, resource: &Resource) -> u64 {
+        resource.custom().and_then(|_| self.read_entry(resource, |crd| crd.first_version_number)).unwrap_or_default()
     }
 
     /// Checks that events alone can update a client that has the resource's objects as of `revision`.

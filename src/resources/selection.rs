@@ -410,9 +410,11 @@ impl Selection {
     }
 
     /// Whether a client may hold the record: it is selected, or was before its conversion webhook was upgraded.
-    pub(super) fn has_contained(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
-        self.is_candidate(resource, record)
-            && self.fields.iter().all(|term| term.matches(resource, record) || term.matched_earlier(resource, record))
+    /// The client has listed with the version number `since`, or a later one.
+    pub(super) fn has_contained(&self, resource: &Arc<Resource>, record: &Kept, since: u64) -> bool {
+        let has_matched =
+            |term: &FieldTerm| term.matches(resource, record) || term.matched_since(resource, record, since);
+        self.is_candidate(resource, record) && self.fields.iter().all(has_matched)
     }
 
     /// Whether the namespace, name and labels of `record` match.
@@ -445,8 +447,12 @@ impl FieldTerm {
                 let Ok(fields) = versions::custom_fields_of(resource, record) else { return false };
                 let value = fields.fields().get(index).map(String::as_str);
                 let is_match = accepts(value);
-                if is_match && let Some((field, value)) = self.converted_field(resource).zip(value) {
-                    record.derived::<RecordCache>().past_values.get_or_init(Box::default).remember(field, value);
+                if is_match
+                    && let Some((field, value)) = self.converted_field(resource).zip(value)
+                    && let Some(version) = resource.custom()
+                {
+                    let past_values = record.derived::<RecordCache>().past_values.get_or_init(Box::default);
+                    past_values.remember(field, value, version.number);
                 }
                 is_match
             }
@@ -454,10 +460,10 @@ impl FieldTerm {
     }
 
     /// Whether an earlier result of the conversion webhook meets the requirement.
-    fn matched_earlier(&self, resource: &Resource, record: &Kept) -> bool {
+    fn matched_since(&self, resource: &Resource, record: &Kept, since: u64) -> bool {
         let Some(field) = self.converted_field(resource) else { return false };
         let past_values = record.derived::<RecordCache>().past_values.get();
-        past_values.is_some_and(|past| past.any_matches(field, &self.value, self.equal))
+        past_values.is_some_and(|past| past.any_matches(field, &self.value, self.equal, since))
     }
 
     /// The name of the field, if its values may come from a conversion webhook.

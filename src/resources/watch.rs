@@ -91,6 +91,8 @@ pub struct Watch {
     dismissed: CancellationToken,
     /// Signals that the resource's CRD has changed or was deleted. `None` for built-in resources.
     retirement: Option<Arc<Retirement>>,
+    /// The lowest version number with which the client can have listed. With a lower one, it couldn't have resumed.
+    listed_since: u64,
     /// Stays armed between events. `None` before the first wait and after it has fired.
     alarm: Option<WhenWoken<'static, Alarm>>,
     context: Arc<Context>,
@@ -203,6 +205,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         deadline: now + duration,
         dismissed: context.dismissal.of_watch(),
         retirement: context.types.retirement(&request.resource),
+        listed_since: context.types.first_version_number(&request.resource),
         alarm: None,
         context: context.clone(),
     }))
@@ -272,7 +275,8 @@ impl Watch {
     /// Returns the notice for an event, or `None` if the watch selects the object neither before nor after the event.
     fn select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
         self.comparisons += 1 + self.selection.requirements();
-        let before = event.previous.as_ref().is_some_and(|record| self.selection.has_contained(&self.resource, record));
+        let was_selected = |record| self.selection.has_contained(&self.resource, record, self.listed_since);
+        let before = event.previous.as_ref().is_some_and(was_selected);
         let after = event.record.as_ref().is_some_and(|record| self.selection.contains(&self.resource, record));
         let change = Change::between(before, after);
         if change.is_none() {

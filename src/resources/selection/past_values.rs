@@ -14,34 +14,41 @@ const MAX_VALUES_PER_FIELD: usize = 8;
 pub(super) type FieldName<'a> = (&'a str, &'a str);
 
 #[derive(Default)]
-pub(super) struct PastValues(Mutex<Vec<Hashes>>);
+pub(super) struct PastValues(Mutex<Vec<Entry>>);
 
-#[derive(PartialEq)]
-struct Hashes {
-    field: u64,
-    value: u64,
+struct Entry {
+    field_hash: u64,
+    value_hash: u64,
+    /// The highest version number with which the record was selected by this value.
+    version_number: u64,
 }
 
 impl PastValues {
-    pub fn remember(&self, field: FieldName<'_>, value: &str) {
-        let new = Hashes { field: hash_of(field), value: hash_of(value) };
+    pub fn remember(&self, field: FieldName<'_>, value: &str, version_number: u64) {
+        let new = Entry { field_hash: hash_of(field), value_hash: hash_of(value), version_number };
+        let is_same_field = |entry: &Entry| entry.field_hash == new.field_hash;
         let mut entries = self.0.lock();
-        if entries.contains(&new) {
+        if let Some(known) = entries.iter_mut().find(|entry| is_same_field(entry) && entry.value_hash == new.value_hash)
+        {
+            known.version_number = known.version_number.max(version_number);
             return;
         }
 
-        let is_full = entries.iter().filter(|entry| entry.field == new.field).count() >= MAX_VALUES_PER_FIELD;
-        if is_full && let Some(oldest) = entries.iter().position(|entry| entry.field == new.field) {
+        let is_full = entries.iter().filter(|entry| is_same_field(entry)).count() >= MAX_VALUES_PER_FIELD;
+        if is_full && let Some(oldest) = entries.iter().position(is_same_field) {
             entries.remove(oldest);
         }
         entries.reserve_exact(1);
         entries.push(new);
     }
 
-    /// Whether the field once had this value or, if `equal` is false, another one.
-    pub fn any_matches(&self, field: FieldName<'_>, value: &str, equal: bool) -> bool {
-        let wanted = Hashes { field: hash_of(field), value: hash_of(value) };
-        self.0.lock().iter().any(|entry| entry.field == wanted.field && (entry.value == wanted.value) == equal)
+    /// Whether the field had this value or, if `equal` is false, another one, at the version number `since` or later.
+    pub fn any_matches(&self, field: FieldName<'_>, value: &str, equal: bool, since: u64) -> bool {
+        let field_hash = hash_of(field);
+        let value_hash = hash_of(value);
+        let entries = self.0.lock();
+        let mut recent = entries.iter().filter(|entry| entry.field_hash == field_hash && entry.version_number >= since);
+        recent.any(|entry| (entry.value_hash == value_hash) == equal)
     }
 }
 
@@ -60,16 +67,30 @@ mod tests {
         let mode = ("v2", "spec.mode");
         let time = ("v2", "spec.time");
         let past = PastValues::default();
-        past.remember(mode, "dim");
+        past.remember(mode, "dim", 1);
         for second in 0..100 {
-            past.remember(time, &second.to_string());
+            past.remember(time, &second.to_string(), 1);
         }
 
         assert_eq!(past.0.lock().len(), 1 + MAX_VALUES_PER_FIELD);
-        assert!(past.any_matches(time, "99", true));
-        assert!(past.any_matches(mode, "dim", true));
-        assert!(past.any_matches(mode, "off", false));
-        assert!(!past.any_matches(mode, "dim", false));
-        assert!(!past.any_matches(("v3", "spec.mode"), "dim", true));
+        assert!(past.any_matches(time, "99", true, 1));
+        assert!(past.any_matches(mode, "dim", true, 1));
+        assert!(past.any_matches(mode, "off", false, 1));
+        assert!(!past.any_matches(mode, "dim", false, 1));
+        assert!(!past.any_matches(("v3", "spec.mode"), "dim", true, 1));
+    }
+
+    #[test]
+    fn value_counts_until_the_newest_version_that_selected_by_it() {
+        let mode = ("v2", "spec.mode");
+        let past = PastValues::default();
+        // A slow request may still have an older version.
+        for version_number in [1, 5, 3] {
+            past.remember(mode, "dim", version_number);
+        }
+
+        assert!(past.any_matches(mode, "dim", true, 5));
+        assert!(!past.any_matches(mode, "dim", true, 6));
+        assert!(!past.any_matches(mode, "off", false, 6));
     }
 }

@@ -56,6 +56,29 @@ fn only_changes_that_affect_objects_force_a_relist_also_after_a_restart() {
 }
 
 #[test]
+fn client_that_relisted_gets_no_events_for_what_the_old_rules_selected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    let webhook = Webhook::start(Behavior::Faithful);
+    establish(&server, webhook.conversion(1));
+    for name in ["stays-out", "enters"] {
+        apply(&server, "v1", name, json!({"spec": {}})).ok();
+    }
+    let selector = "fieldSelector=spec.mode!%3Ddim";
+    let list = || server.get(&format!("{}?{selector}", lamps("v1"))).json();
+    assert_eq!(list()["items"].as_array().unwrap().len(), 2);
+
+    redefine_mode(&server, "default", "dim");
+    let relisted = list();
+    assert_eq!(relisted["items"], json!([]));
+    server.patch(&format!("{}/stays-out", lamps("v1")), &json!({"spec": {"note": "new"}})).ok();
+    let entered = apply(&server, "v1", "enters", json!({"spec": {"mode": "auto"}})).json();
+
+    let mut watch = server.watch(&format!("{}&{selector}", watch_after(&relisted)));
+    assert_eq!(watch.next().unwrap(), json!({"type": "ADDED", "object": entered}));
+}
+
+#[test]
 fn printer_columns_force_only_clients_of_tables_to_relist() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, server) = serve(dir.path(), &[]);
