@@ -7,7 +7,7 @@ import re
 import operations
 from changes import Change
 from operations import Requests
-from replicas import Cluster, Replica, Request, Response
+from replicas import Cluster, Replica, Request, Response, wait_until
 from scene import SIDES, Scene
 
 # How long the follower keeps lagging once it has the requests. Any time is correct, but a longer one finds more bugs.
@@ -71,6 +71,13 @@ async def run_row(cluster: Cluster, scene: Scene, change: Change) -> list[str]:
 
 async def wait_for_optimistic_writes(follower: Replica) -> None:
     """After the previous row's change, writes start with a read barrier for a second, which would hide bugs."""
+
+    async def all_members_confirm_release() -> bool:
+        report = await follower.call("GET", "/kontiki/release")
+        return all(member["hasConfirmed"] for member in report["members"])
+
+    # After a Kubernetes upgrade, members change the bootstrap ClusterRoles in the background, and then confirm.
+    await wait_until(all_members_confirm_release)
     for pause in (CHURN_QUIET_SECONDS, 0):
         await follower.call("POST", SECRETS, {"metadata": {"generateName": "write-"}})
         await asyncio.sleep(pause)
