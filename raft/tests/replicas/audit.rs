@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, copy_dir, metric, open_store, put, soon};
+use crate::common::{Cluster, copy_dir, metric, put, soon, wait_until_closed};
 use kontiki_raft::{Limits, Role, Survivor};
-use kontiki_storage::{Command, Encryption, Proposal};
+use kontiki_storage::{Command, Encryption, Options, Proposal, Store};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_replica_detects_and_records_it() {
@@ -17,7 +17,7 @@ async fn diverged_replica_detects_and_records_it() {
     leader.propose(put("a/1", "x"), soon()).await.unwrap();
     cluster.agree().await;
     cluster.nodes[wrong].stop().await;
-    drop(open_store(&state).await);
+    wait_until_closed(&state).await;
     copy_dir(&state, &kept);
     cluster.nodes[wrong].start().await;
     leader.propose(put("a/1", "right"), soon()).await.unwrap();
@@ -25,10 +25,11 @@ async fn diverged_replica_detects_and_records_it() {
     cluster.nodes[wrong].stop().await;
 
     // The log is correct, only the state is not.
-    let last = open_store(&state).await.applied().unwrap();
+    wait_until_closed(&state).await;
+    let last = Store::open(&state, Options::default()).unwrap().applied().unwrap();
     std::fs::remove_dir_all(&state).unwrap();
     std::fs::rename(&kept, &state).unwrap();
-    let store = open_store(&state).await;
+    let store = Store::open(&state, Options::default()).unwrap();
     let command = Command::Transact(put("a/1", "wrong"));
     store.apply(last, &[Proposal { client: 0, sequence: 0, acknowledged: 0, command }]).unwrap();
     store.flush().unwrap();

@@ -325,11 +325,8 @@ async fn replica_without_its_data_is_refused() {
     cluster.nodes[wiped].stop().await;
     std::fs::remove_dir_all(cluster.path(wiped)).unwrap();
     for _ in 0..2 {
-        match cluster.nodes[wiped].try_start().await {
-            Err(StartError::Wiped { .. }) => {}
-            Err(StartError::Database { .. }) => tokio::time::sleep(Duration::from_millis(500)).await,
-            other => panic!("{other:?}"),
-        }
+        let started = cluster.nodes[wiped].try_start().await;
+        assert!(matches!(started, Err(StartError::Wiped { .. })), "{started:?}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::common::{Cluster, copy_dir, open_store, put, soon};
+use crate::common::{Cluster, copy_dir, put, soon, stop};
 use crate::mount::Mount;
 use kontiki_raft::{
     Config, FirstReplica, Limits, ManageError, Operation, ProposeError, Refusal, Replica, RestoreError, StartError,
@@ -12,19 +12,10 @@ use kontiki_raft::{
 use kontiki_storage::{Encryption, Outcome};
 
 async fn run(dir: &Path) -> Replica {
-    for _ in 0..100 {
-        match Replica::start(Config::new("n1", dir)).await {
-            Ok(replica) => return replica,
-            Err(StartError::Database { .. } | StartError::Store(kontiki_storage::OpenError::Database { .. })) => {
-                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-            }
-            Err(error) => panic!("{error}"),
-        }
-    }
-    panic!("the directory is still in use");
+    Replica::start(Config::new("n1", dir)).await.unwrap()
 }
 
-/// A stopped replica with flushed and unflushed keys.
+/// A replica with flushed and unflushed keys.
 async fn filled(dir: &Path) -> Replica {
     let replica = run(dir).await;
     crate::common::until("the feature level is raised", || replica.status().feature_level == kontiki_raft::LEVEL).await;
@@ -81,8 +72,7 @@ async fn snapshot_file_restores_a_new_cluster() {
         assert!(replica.store().subscribe("a", 1299).is_err());
         let done = replica.propose(put("b/1", "x"), soon()).await.unwrap();
         assert_eq!(done, Outcome::Committed { revision: 1301 + round });
-        replica.shutdown().await;
-        drop(replica);
+        stop(replica, &new).await;
     }
 }
 
@@ -106,9 +96,7 @@ async fn flipped_byte_is_detected_before_serving() {
     let sound = dir.path().join("sound");
     let replica = filled(&sound).await;
     let hash = replica.store().state_hash();
-    replica.shutdown().await;
-    drop(replica);
-    drop(open_store(&sound.join("state")).await);
+    stop(replica, &sound).await;
     assert!(verify(&sound, &Encryption::default()).unwrap().is_sound());
     let mut tried = 0;
     let mut found = 0;
@@ -133,7 +121,7 @@ async fn flipped_byte_is_detected_before_serving() {
                     found += usize::from(!verified.is_sound());
                     replica.read_barrier(soon()).await.unwrap();
                     assert_eq!(replica.store().state_hash(), hash, "{} at {at} of {size}", name.display());
-                    replica.shutdown().await;
+                    stop(replica, &copy).await;
                 }
                 Err(error) => {
                     found += 1;
@@ -217,7 +205,6 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
         ("less than a sector is zeros", zeroed(in_last, in_last + SECTOR - 1), None),
         ("zeros within", zeroed(before, before + 4 * SECTOR), None),
     ] {
-        // Each has its own, because RocksDB may still write to the last one while it closes.
         let copy = dir.path().join(what);
         copy_dir(&crashed, &copy);
         std::fs::write(copy.join(wal.strip_prefix(&crashed).unwrap()), file).unwrap();
@@ -228,8 +215,7 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
                 assert_eq!((view.count("a/"), view.count("b/")), (50, keys), "{what}");
                 assert!(view.get("a/49").unwrap().value.starts_with(b"299 "), "{what}");
                 replica.propose(put("c/1", "x"), soon()).await.unwrap();
-                replica.shutdown().await;
-                drop(replica);
+                stop(replica, &copy).await;
                 let replica = run(&copy).await;
                 assert_eq!(replica.read_barrier(soon()).await.unwrap().count("c/"), 1, "{what}");
                 replica.shutdown().await;
@@ -276,8 +262,7 @@ async fn state_is_written_when_a_full_disk_has_space_again() {
     crate::common::until("the log is cut", || crate::common::metric(&replica, "kontiki_raft_purged_index") >= 300.0)
         .await;
     let hash = replica.store().state_hash();
-    replica.shutdown().await;
-    drop(replica);
+    stop(replica, &data).await;
     assert!(verify(&data, &Encryption::default()).unwrap().is_sound());
     let replica = run(&data).await;
     replica.read_barrier(soon()).await.unwrap();
@@ -376,9 +361,7 @@ async fn missing_and_misplaced_log_rows_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");
     let replica = filled(&sound).await;
-    replica.shutdown().await;
-    drop(replica);
-    drop(open_store(&sound.join("state")).await);
+    stop(replica, &sound).await;
     let edit = |copy: &Path, edit: &dyn Fn(&rocksdb::DB)| {
         copy_dir(&sound, copy);
         edit(&rocksdb::DB::open(&rocksdb::Options::default(), copy.join("log")).unwrap());

@@ -36,8 +36,7 @@ async fn main() {
     let write = Write::Put { key: key(1), value, revision_at: Some(20), expires_at: Some(4_000_000_000) };
     replica.propose(Transaction { conditions: vec![], writes: vec![write] }, soon()).await.unwrap();
     drop(replica);
-    cluster.nodes[0].crash();
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.nodes[0].crash_whole().await;
     let to = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/format-{FORMAT}"));
     let _ = std::fs::remove_dir_all(&to);
     copy_dir(&cluster.path(0), &to);

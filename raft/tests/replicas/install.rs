@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::{Cluster, copy_dir, metric, open_store, put, soon, until};
+use crate::common::{Cluster, copy_dir, metric, put, soon, until, wait_until_closed};
 use kontiki_raft::{Limits, Replica, Survivor, verify};
 use kontiki_storage::Encryption;
 use tokio::time::Instant;
@@ -132,5 +132,5 @@ async fn recover_alone(dir: &Path, leader: &Replica) {
 /// Returns when the data directory is no longer in use.
 async fn stop(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].stop().await;
-    drop(open_store(&cluster.path(node).join("state")).await);
+    wait_until_closed(&cluster.path(node)).await;
 }

@@ -158,14 +158,8 @@ async fn removed_replica_stops_and_its_name_can_be_reused() {
     assert!(reason.contains("removed from the cluster"), "{reason}");
     drop(back);
     cluster.nodes[away].crash();
-    let end = soon();
-    while tokio::time::Instant::now() < end {
-        match cluster.nodes[away].try_start().await {
-            Err(StartError::Removed(_)) => break,
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            Ok(()) => panic!("it runs"),
-        }
-    }
+    let started = cluster.nodes[away].try_start().await;
+    assert!(matches!(started, Err(StartError::Removed(_))), "{started:?}");
     // With an empty data directory, it is refused too.
     let path = cluster.path(away);
     std::fs::remove_dir_all(&path).unwrap();

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{Cluster, copy_dir, metric, open_store, put, soon, until};
+use crate::common::{Cluster, copy_dir, metric, put, soon, stop, until, wait_until_closed};
 use kontiki_raft::{Config, Limits, Replica, StartError, verify};
 use kontiki_storage::Encryption;
 
@@ -47,7 +47,7 @@ async fn replica_with_damaged_state_fetches_it_from_others() {
     cluster.agree().await;
     for damage in [damage, |state: &Path| std::fs::remove_dir_all(state).unwrap()] {
         cluster.nodes[broken].stop().await;
-        drop(open_store(&state).await);
+        wait_until_closed(&cluster.path(broken)).await;
         damage(&state);
         assert!(!verify(&cluster.path(broken), &Encryption::default()).unwrap().is_sound());
         leader.propose(put("b/1", "x"), soon()).await.unwrap();
@@ -58,7 +58,7 @@ async fn replica_with_damaged_state_fetches_it_from_others() {
         cluster.nodes[broken].replica().propose(put("b/2", "x"), soon()).await.unwrap();
     }
     cluster.nodes[broken].stop().await;
-    drop(open_store(&state).await);
+    wait_until_closed(&cluster.path(broken)).await;
     let verified = verify(&cluster.path(broken), &Encryption::default()).unwrap();
     assert!(verified.is_sound(), "{verified:?}");
 }
@@ -80,7 +80,7 @@ async fn damaged_state_of_a_single_replica_is_kept_unless_the_log_is_complete() 
             fill(&cluster.nodes[0].replica()).await;
         }
         cluster.nodes[0].stop().await;
-        drop(open_store(&path.join("state")).await);
+        wait_until_closed(&path).await;
         copy_dir(&path, &damaged);
         damage(&damaged.join("state"));
         let started = Replica::start(Config::new("n1", &damaged)).await;
@@ -88,7 +88,7 @@ async fn damaged_state_of_a_single_replica_is_kept_unless_the_log_is_complete() 
             Ok(replica) if !purged => {
                 replica.read_barrier(soon()).await.unwrap();
                 assert_eq!(replica.store().state_hash(), hash);
-                replica.shutdown().await;
+                stop(replica, &damaged).await;
             }
             Err(error) if purged => {
                 assert!(matches!(error, StartError::Store(_)), "{error}");

@@ -8,7 +8,7 @@ use kontiki_raft::{Config, LEVEL, Limits, ProposeError, Replica, Role, StartErro
 use kontiki_storage::{Condition, Outcome, Transaction, Write};
 use tokio::time::Instant;
 
-use crate::common::until;
+use crate::common::{stop, until, wait_until_closed};
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -20,22 +20,9 @@ fn put(key: &str, value: &str) -> Transaction {
     Transaction { conditions: vec![], writes: vec![write] }
 }
 
-/// Waits for the databases. The tasks of a replica that was shut down in this process may hold them for another moment.
-async fn open(config: Config) -> Result<Replica, StartError> {
-    let end = soon();
-    loop {
-        match Replica::start(config.clone()).await {
-            Err(error) if error.to_string().contains("lock hold by current process") && Instant::now() < end => {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            started => return started,
-        }
-    }
-}
-
 /// Starts a replica. Revision 1 is that of the feature level.
 async fn start(dir: &Path) -> Replica {
-    let replica = open(Config::new("n1", dir)).await.unwrap();
+    let replica = Replica::start(Config::new("n1", dir)).await.unwrap();
     until("the feature level is raised", || replica.status().feature_level == LEVEL).await;
     replica
 }
@@ -55,6 +42,7 @@ async fn acknowledged_writes_survive_a_restart() {
     replica.shutdown().await;
     assert_eq!(replica.propose(put("a/1", ""), soon()).await, Err(ProposeError::ShuttingDown));
     drop(replica);
+    wait_until_closed(dir.path()).await;
 
     let replica = start(dir.path()).await;
     let view = replica.read_barrier(soon()).await.unwrap();
@@ -103,7 +91,7 @@ async fn restart_after_purge_restores_everything() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits { checkpoint_entries: 50, trailing_entries: 20, ..Limits::default() };
     let config = Config { limits, ..Config::new("n1", dir.path()) };
-    let replica = open(config.clone()).await.unwrap();
+    let replica = Replica::start(config.clone()).await.unwrap();
     let registry = prometheus::Registry::new();
     replica.register_metrics(&registry).unwrap();
     let purged = || {
@@ -118,9 +106,8 @@ async fn restart_after_purge_restores_everything() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let hash = replica.store().state_hash();
-    replica.shutdown().await;
-    drop(replica);
-    let replica = open(config).await.unwrap();
+    stop(replica, dir.path()).await;
+    let replica = Replica::start(config).await.unwrap();
     replica.read_barrier(soon()).await.unwrap();
     assert_eq!(replica.store().state_hash(), hash);
     replica.shutdown().await;
@@ -131,11 +118,10 @@ async fn data_directory_belongs_to_one_replica() {
     let dir = tempfile::tempdir().unwrap();
     let replica = start(dir.path()).await;
     replica.read_barrier(soon()).await.unwrap();
-    replica.shutdown().await;
-    drop(replica);
-    let other = open(Config::new("n2", dir.path())).await;
+    stop(replica, dir.path()).await;
+    let other = Replica::start(Config::new("n2", dir.path())).await;
     assert!(matches!(other, Err(StartError::Foreign { .. })));
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
-    let halved = open(Config::new("n1", dir.path())).await;
+    let halved = Replica::start(Config::new("n1", dir.path())).await;
     assert!(matches!(halved, Err(StartError::Foreign { .. })));
 }

@@ -13,7 +13,7 @@ use kontiki_raft::{
     Config, Limits, MEMBER_DNS_NAME, MEMBER_ORGANIZATION, ManageError, Operation, PeerTls, Replica, StartError,
     member_common_name,
 };
-use kontiki_storage::{Condition, OpenError, Options, Outcome, Store, Transaction, Write};
+use kontiki_storage::{Condition, Outcome, Transaction, Write};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
@@ -102,6 +102,7 @@ impl Node {
 
     pub async fn try_start(&mut self) -> Result<(), StartError> {
         self.wait_for_end().await;
+        wait_until_closed(&self.config.data_dir).await;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let start = if self.sleeps { Replica::start_sleeping_witness } else { Replica::start };
         let started = runtime.spawn(start(self.config.clone())).await.unwrap();
@@ -118,24 +119,8 @@ impl Node {
         }
     }
 
-    /// Starts, once the process that had the directory before has let go of it.
     pub async fn start(&mut self) {
-        let mut last = None;
-        for _ in 0..100 {
-            match self.try_start().await {
-                Ok(()) => return,
-                Err(
-                    error @ (StartError::Database { .. }
-                    | StartError::Listen { .. }
-                    | StartError::Store(OpenError::Io { .. } | OpenError::Database { .. })),
-                ) => {
-                    last = Some(error);
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                Err(error) => panic!("{error}"),
-            }
-        }
-        panic!("the directory is still in use: {last:?}");
+        self.try_start().await.unwrap_or_else(|error| panic!("{error}"));
     }
 
     pub fn crash(&mut self) {
@@ -332,15 +317,22 @@ impl Cluster {
     }
 }
 
-/// Opens a store once the process that had the directory before has let go of it.
-pub async fn open_store(path: &Path) -> Store {
-    for _ in 0..100 {
-        match Store::open(path, Options::default()) {
-            Ok(store) => return store,
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
-    panic!("the store is still in use");
+/// Waits until this process has no open file in `dir`. A replica's last task closes its databases, which can happen after
+/// `shutdown` has returned. RocksDB then deletes obsolete files by path, even if the directory has been replaced.
+pub async fn wait_until_closed(dir: &Path) {
+    let Ok(dir) = dir.canonicalize() else { return };
+    until(&format!("the files in {} are closed", dir.display()), || {
+        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        !descriptors.filter_map(|descriptor| descriptor.path().read_link().ok()).any(|file| file.starts_with(&dir))
+    })
+    .await;
+}
+
+/// Stops a replica that runs on the test's own runtime, and waits until its data directory is free.
+pub async fn stop(replica: Replica, dir: &Path) {
+    replica.shutdown().await;
+    drop(replica);
+    wait_until_closed(dir).await;
 }
 
 pub fn copy_dir(from: &Path, to: &Path) {
