@@ -38,6 +38,9 @@ const DEFAULT_SCENARIOS: [Scenario; 15] = [
     Scenario::Watch,
     Scenario::WatchProtobuf,
 ];
+const DEFAULT_ROUNDS: u32 = 3;
+/// A round of the stress suite takes minutes.
+const DEFAULT_STRESS_ROUNDS: u32 = 1;
 const NAMESPACE: &str = "kontiki-load";
 /// Lists have their own namespace, because a faster server creates more objects in [`NAMESPACE`].
 const LIST_NAMESPACE: &str = "kontiki-load-lists";
@@ -63,9 +66,9 @@ pub struct Args {
     /// Scenarios to run. Default: those for the most common built-in kinds, plus `cluster` if --nodes is set
     #[arg(long = "scenario", value_enum, value_delimiter = ',')]
     scenarios: Vec<Scenario>,
-    /// Number of times to run each scenario on each server. The table shows the median
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-    rounds: u32,
+    /// Number of times to run each scenario on each server. The table shows the median. Default: 3, or 1 for `stress`
+    #[arg(long, value_parser = value_parser!(u32).range(1..))]
+    rounds: Option<u32>,
     /// Duration of one round on one server in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1_000, value_parser = duration::milliseconds(1..=600_000))]
     round_time: u64,
@@ -83,6 +86,12 @@ pub struct Args {
     rest: rest::Args,
     #[command(flatten)]
     stress: stress::Args,
+}
+
+impl Args {
+    fn operation_rounds(&self) -> u32 {
+        self.rounds.unwrap_or(DEFAULT_ROUNDS)
+    }
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
@@ -136,7 +145,8 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
         tables::print_rest(&contenders, &rest::run(&args.rest, &contenders, &dir.join("rest")).await?);
     }
     if runs_stress {
-        stress::run(&args.stress, &contenders, controller_manager, &dir.join("stress")).await?;
+        let rounds = args.rounds.unwrap_or(DEFAULT_STRESS_ROUNDS);
+        stress::run(&args.stress, rounds, &contenders, controller_manager, &dir.join("stress")).await?;
     }
     Ok(())
 }
@@ -169,7 +179,7 @@ async fn operations(
             _ => (NAMESPACE, args.size),
         };
         let mut rounds = Vec::new();
-        for _ in 0..args.rounds {
+        for _ in 0..args.operation_rounds() {
             let turns = contenders.iter().zip(&mut running).map(|(contender, servers)| async move {
                 let label = || format!("{name}, {}", contender.name);
                 let report = servers.target.measure(scenario, namespace, size, length).await.with_context(label)?;

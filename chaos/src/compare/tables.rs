@@ -58,7 +58,7 @@ pub fn print_floors(floors: &[Floor]) {
 
 pub fn print_operations_header(contenders: &[Contender], args: &Args) {
     let [clients, objects, watchers] = [args.size.clients, args.size.objects, args.size.watchers].map(count);
-    println!("\nµs of CPU time per operation, summed over all server processes. Rounds: {}.", args.rounds);
+    println!("\nµs of CPU time per operation, summed over all server processes. Rounds: {}.", args.operation_rounds());
     println!("{clients} clients, {objects} objects in lists, {watchers} watchers.");
     print_header("work", contenders, &["spread"]);
 }

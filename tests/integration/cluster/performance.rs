@@ -154,6 +154,16 @@ fn stress_table_has_a_row_without_failures_for_each_selected_workload() {
 }
 
 #[test]
+fn stress_suite_runs_once_per_round() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = documented("stress", "--scale 1 --workload pod-burst --rounds 2", dir.path()).output().unwrap();
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{progress}");
+    assert_eq!(progress.matches("pod-burst 10: CPU").count(), 2, "{progress}");
+    assert_has(&String::from_utf8_lossy(&output.stdout), &["Rounds: 2."]);
+}
+
+#[test]
 fn stress_flags_are_not_silently_ignored() {
     let dir = tempfile::tempdir().unwrap();
     for (flags, message) in [

@@ -3,6 +3,7 @@
 //!
 //! A *workload* is a function that sets up objects and clients, and then has one burst of traffic measured. A *run* is
 //! one workload at one size on one control plane. Workloads with the same *environment* share a control plane.
+//! A *round* runs every workload on new control planes.
 
 mod client;
 mod meter;
@@ -117,6 +118,7 @@ impl Environment {
 /// Runs the selected workloads on one control plane at a time, and prints the report.
 pub async fn run(
     args: &Args,
+    rounds: u32,
     contenders: &[Contender],
     controller_manager: Option<&Path>,
     dir: &Path,
@@ -124,8 +126,9 @@ pub async fn run(
     let percent = args.scale.unwrap_or(100);
     process::allow_open_files(OPEN_FILES_PER_PERCENT * u64::from(percent))?;
 
-    let mut report = Report::new(contenders.iter().map(|contender| contender.name).collect());
-    for contender in contenders {
+    let mut report = Report::new(contenders.iter().map(|contender| contender.name).collect(), rounds);
+    let turns = (1..=rounds).flat_map(|round| contenders.iter().map(move |contender| (round, contender)));
+    for (round, contender) in turns {
         for environment in Environment::ALL {
             let is_due = |workload: &&Workload| workload.environment == environment && args.includes(workload.name);
             let workloads: Vec<&Workload> = WORKLOADS.iter().filter(is_due).collect();
@@ -133,7 +136,7 @@ pub async fn run(
                 continue;
             }
 
-            let dir = dir.join(environment.name());
+            let dir = dir.join(format!("{}-{round}", environment.name()));
             let mut testbed = Testbed {
                 servers: environment.start(contender, &dir).await.context(contender.name)?,
                 environment,

@@ -27,9 +27,29 @@ pub struct Outcome {
     pub large: Measurement,
 }
 
-impl Outcome {
+/// The outcomes of one workload on one server. Never empty.
+#[derive(Default)]
+struct Rounds(Vec<Outcome>);
+
+impl Rounds {
+    fn small(&self) -> &Measurement {
+        self.median(|outcome| &outcome.small)
+    }
+
+    fn large(&self) -> &Measurement {
+        self.median(|outcome| &outcome.large)
+    }
+
+    /// The measurement with the median CPU time, or the costlier of the middle two.
+    fn median(&self, size: fn(&Outcome) -> &Measurement) -> &Measurement {
+        let mut measurements: Vec<_> = self.0.iter().map(size).collect();
+        measurements.sort_by_key(|measurement| measurement.cpu);
+        measurements[measurements.len() / 2]
+    }
+
+    /// The failures of all rounds, because a median must not hide one.
     fn failures(&self) -> impl Iterator<Item = &anyhow::Error> {
-        self.large.failures.iter().chain(&self.small.failures)
+        self.0.iter().flat_map(|outcome| outcome.large.failures.iter().chain(&outcome.small.failures))
     }
 }
 
@@ -37,11 +57,12 @@ struct Row {
     workload: &'static Workload,
     size: usize,
     /// By server name.
-    outcomes: BTreeMap<&'static str, Outcome>,
+    outcomes: BTreeMap<&'static str, Rounds>,
 }
 
 pub struct Report {
     servers: Vec<&'static str>,
+    rounds: u32,
     rows: Vec<Row>,
     /// Why workloads could not run.
     errors: Vec<String>,
@@ -76,8 +97,8 @@ impl Findings {
 }
 
 impl Report {
-    pub fn new(servers: Vec<&'static str>) -> Report {
-        Report { servers, rows: Vec::new(), errors: Vec::new() }
+    pub fn new(servers: Vec<&'static str>, rounds: u32) -> Report {
+        Report { servers, rounds, rows: Vec::new(), errors: Vec::new() }
     }
 
     pub fn add(
@@ -92,9 +113,7 @@ impl Report {
             self.rows.len() - 1
         });
         match outcome {
-            Ok(outcome) => {
-                self.rows[index].outcomes.insert(server, outcome);
-            }
+            Ok(outcome) => self.rows[index].outcomes.entry(server).or_default().0.push(outcome),
             Err(error) => self.errors.push(format!("`{}` on {server}: {error:#}", workload.name)),
         }
     }
@@ -109,7 +128,7 @@ impl Report {
 
     /// Kontiki's measurement of a workload at the full size.
     fn measurement(&self, workload: &str) -> Option<&Measurement> {
-        Some(&self.rows.iter().find(|row| row.workload.name == workload)?.outcomes.get(KONTIKI)?.large)
+        Some(self.rows.iter().find(|row| row.workload.name == workload)?.outcomes.get(KONTIKI)?.large())
     }
 
     fn findings(&self) -> Findings {
@@ -120,11 +139,11 @@ impl Report {
             if let Some(first) = kontiki.failures().next() {
                 findings.missed.push(format!("`{name}`: {} failed, such as {first:#}", kontiki.failures().count()));
             }
-            findings.check_cpu(name, &kontiki.large, MAX_GROWTH, &kontiki.small, "for a tenth of the work");
+            findings.check_cpu(name, kontiki.large(), MAX_GROWTH, kontiki.small(), "for a tenth of the work");
 
             let Some(upstream) = row.outcomes.get(KUBE_APISERVER) else { continue };
-            findings.check_cpu(name, &kontiki.large, MAX_CPU_RATIO, &upstream.large, "of kube-apiserver");
-            if let Some((ours, theirs)) = kontiki.large.compressed_bytes.zip(upstream.large.compressed_bytes)
+            findings.check_cpu(name, kontiki.large(), MAX_CPU_RATIO, upstream.large(), "of kube-apiserver");
+            if let Some((ours, theirs)) = kontiki.large().compressed_bytes.zip(upstream.large().compressed_bytes)
                 && ours as f64 > MAX_COMPRESSED_RATIO * theirs as f64
             {
                 findings.missed.push(format!(
@@ -145,16 +164,16 @@ impl Report {
     }
 
     /// One value for each server, separated by slashes.
-    fn cell(&self, row: &Row, value: impl Fn(&Outcome) -> String) -> String {
+    fn cell(&self, row: &Row, value: impl Fn(&Rounds) -> String) -> String {
         let values = self.servers.iter().map(|server| row.outcomes.get(server).map_or("-".into(), &value));
         values.collect::<Vec<_>>().join(" / ")
     }
 
     /// A line for each workload that reports this counter.
     fn counters(&self, label: &str, counter: fn(&Measurement) -> Option<usize>) -> Vec<String> {
-        let has_counter = |row: &&Row| row.outcomes.values().any(|outcome| counter(&outcome.large).is_some());
+        let has_counter = |row: &&Row| row.outcomes.values().any(|outcome| counter(outcome.large()).is_some());
         let line = |row: &Row| {
-            let values = self.cell(row, |outcome| counter(&outcome.large).map_or("-".into(), count));
+            let values = self.cell(row, |outcome| counter(outcome.large()).map_or("-".into(), count));
             format!("`{}`: {values} {label}", row.workload.name)
         };
         self.rows.iter().filter(has_counter).map(line).collect()
@@ -169,18 +188,18 @@ fn is_near_idle(measurement: &Measurement) -> bool {
     measurement.cpu < cpu_error(measurement)
 }
 
-fn cpu_cell(outcome: &Outcome) -> String {
-    if is_near_idle(&outcome.large) {
-        return format!("< {}", milliseconds(cpu_error(&outcome.large)));
+fn cpu_cell(outcome: &Rounds) -> String {
+    if is_near_idle(outcome.large()) {
+        return format!("< {}", milliseconds(cpu_error(outcome.large())));
     }
-    milliseconds(outcome.large.cpu)
+    milliseconds(outcome.large().cpu)
 }
 
-fn growth_cell(outcome: &Outcome) -> String {
-    if is_near_idle(&outcome.large) || is_near_idle(&outcome.small) {
+fn growth_cell(outcome: &Rounds) -> String {
+    if is_near_idle(outcome.large()) || is_near_idle(outcome.small()) {
         return "-".into();
     }
-    figure(outcome.large.cpu.div_duration_f64(outcome.small.cpu))
+    figure(outcome.large().cpu.div_duration_f64(outcome.small().cpu))
 }
 
 fn milliseconds(time: Duration) -> String {
@@ -196,7 +215,7 @@ fn write_list(out: &mut fmt::Formatter<'_>, title: &str, items: &[String]) -> fm
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "\nEach cell shows {}.", self.servers.join(" / "))?;
+        writeln!(out, "\nEach cell shows {}. Rounds: {}.", self.servers.join(" / "), self.rounds)?;
         writeln!(out, "Growth is the CPU time divided by the CPU time for a tenth of the work.\n")?;
         writeln!(out, "| workload | CPU ms above idle | growth | failed | lease p99, ms | elapsed, s |")?;
         writeln!(out, "|---|--:|--:|--:|--:|--:|")?;
@@ -206,8 +225,8 @@ impl fmt::Display for Report {
                 self.cell(row, cpu_cell),
                 self.cell(row, growth_cell),
                 self.cell(row, |outcome| count(outcome.failures().count())),
-                self.cell(row, |outcome| milliseconds(outcome.large.lease_p99)),
-                self.cell(row, |outcome| format!("{:.2}", outcome.large.elapsed.as_secs_f64())),
+                self.cell(row, |outcome| milliseconds(outcome.large().lease_p99)),
+                self.cell(row, |outcome| format!("{:.2}", outcome.large().elapsed.as_secs_f64())),
             ];
             writeln!(out, "| {} |", cells.join(" | "))?;
         }
@@ -240,9 +259,12 @@ mod tests {
         Outcome { small: measurement(small_ms), large: measurement(large_ms) }
     }
 
+    fn workload(name: &str) -> &'static Workload {
+        WORKLOADS.iter().find(|workload| workload.name == name).unwrap()
+    }
+
     fn report(kontiki: Outcome) -> Report {
-        let workload = |name: &str| WORKLOADS.iter().find(|workload| workload.name == name).unwrap();
-        let mut report = Report::new(vec![KONTIKI, KUBE_APISERVER]);
+        let mut report = Report::new(vec![KONTIKI, KUBE_APISERVER], 1);
         report.add(KONTIKI, workload(DISTANT_POD_BURST), 250, Ok(outcome(10, 100)));
         report.add(KONTIKI, workload(DISTANT_QUOTA_BURST), 250, Ok(kontiki));
         report.add(KUBE_APISERVER, workload(DISTANT_QUOTA_BURST), 250, Ok(outcome(60, 600)));
@@ -261,6 +283,23 @@ mod tests {
         for expected in ["1 failed", "a tenth", "of kube-apiserver", "as large", "without a quota", "longer than 3s"] {
             assert!(missed.contains(expected), "{expected}: {missed}");
         }
+    }
+
+    #[test]
+    fn cpu_time_is_judged_by_its_median_and_failures_by_every_round() {
+        let missed = |first, others: [Outcome; 2]| {
+            let mut report = report(first);
+            for outcome in others {
+                report.add(KONTIKI, workload(DISTANT_QUOTA_BURST), 250, Ok(outcome));
+            }
+            report.findings().missed.join("\n")
+        };
+        assert_eq!(missed(outcome(30, 200), [outcome(30, 400), outcome(30, 250)]), "");
+        assert!(missed(outcome(30, 350), [outcome(30, 200), outcome(30, 400)]).contains("350 ms"));
+
+        let mut failed = outcome(30, 100);
+        failed.large.failures.push(anyhow::anyhow!("504"));
+        assert!(missed(failed, [outcome(30, 200), outcome(30, 250)]).contains("1 failed"));
     }
 
     #[test]
