@@ -3,6 +3,9 @@
 //! With a virtual IP, that address is the only ready endpoint: the connections of pods then follow it at once when a machine
 //! fails. The replicas are then listed as not ready, so that they remain discoverable. They become ready again if the virtual IP is
 //! unreachable, or if no other replica could take it over.
+//!
+//! A change of leader must neither remove a running replica from the endpoints, nor bring back a crashed one. A Lease is deleted
+//! only after it has expired, and only if it hasn't been renewed since.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -12,14 +15,14 @@ use kontiki_api::error::Result;
 use kontiki_api::kinds::core::service_alloc::address_object;
 use kontiki_api::object::Fields;
 use kontiki_base::protocol::VIRTUAL_HOSTNAME;
-use kontiki_storage::{Revision, Transaction, View};
+use kontiki_storage::{Record, Revision, Transaction, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
-use super::identity::{ADDRESS, Identity, LABEL};
+use super::identity::{ADDRESS, Identity, LABEL, lease_name};
 use kontiki_operations::Server;
 use kontiki_operations::virtual_ip::LEASES;
 use kontiki_server::config::EndpointReconciler;
@@ -30,7 +33,7 @@ const SLICES: &str = "endpointslices.discovery.k8s.io/default/kubernetes";
 /// A replica without a lease renewal for this time has stopped serving. The time starts when the leader sees a renewal,
 /// because the clocks of machines differ.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
-/// An expired lease is deleted after this time.
+/// A member's expired lease is deleted after this time. Any other lease is deleted as soon as it expires.
 const LEASE_RETENTION: Duration = Duration::from_secs(3600);
 
 /// The addresses at which the API is served.
@@ -48,10 +51,18 @@ impl Live {
     }
 }
 
+/// The last observed renewal of a lease.
+#[derive(Clone, Copy)]
+struct Renewal {
+    revision: Revision,
+    expires_at: Instant,
+}
+
+/// The state of one term of leadership.
 #[derive(Default)]
 pub struct Reconciler {
-    /// For each lease, the last observed revision and the time of the observation.
-    leases: HashMap<String, (Revision, Instant)>,
+    /// The renewals by the key of their lease.
+    leases: HashMap<String, Renewal>,
 }
 
 impl Reconciler {
@@ -59,7 +70,7 @@ impl Reconciler {
         let registry = server.context.registry();
         let view = server.context.replica.store().view();
         let mut transactions = Vec::new();
-        let live = self.live(&view, &mut transactions)?;
+        let live = self.live(server, &view, &mut transactions)?;
         if !live.replicas.is_empty() {
             service(server, &registry, &view, identity.address.port(), &mut transactions)?;
             if are_maintained(server) {
@@ -74,34 +85,36 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Returns the addresses of the replicas that serve, and adds deletions of long-expired leases to `transactions`.
-    fn live(&mut self, view: &View, transactions: &mut Vec<Transaction>) -> Result<Live> {
+    /// Returns the addresses of the replicas that serve, and adds deletions of obsolete leases to `transactions`.
+    fn live(&mut self, server: &Server, view: &View, transactions: &mut Vec<Transaction>) -> Result<Live> {
         let now = Instant::now();
         let mut live = Live::default();
+        let is_first_round = self.leases.is_empty();
         let mut seen = HashMap::new();
         let mut reports: BTreeMap<SocketAddr, Vec<Report>> = BTreeMap::new();
         for record in view.prefix(LEASES) {
-            let key = record.key.as_str();
-            let renewed_at = match self.leases.get(key) {
-                Some((revision, renewed_at)) if *revision == record.modified => *renewed_at,
-                _ => now,
-            };
-            seen.insert(key.to_owned(), (record.modified, renewed_at));
             let lease = decode_stored(record)?;
             if lease.text_at(&["metadata", "labels", LABEL]) != "kube-apiserver" {
                 continue;
             }
-            if now - renewed_at < LEASE_TIMEOUT {
-                let Ok(address) = lease.text_at(&["metadata", "annotations", ADDRESS]).parse::<SocketAddr>() else {
-                    continue;
-                };
+            let address = lease.text_at(&["metadata", "annotations", ADDRESS]).parse::<SocketAddr>().ok();
+
+            let expires_at = match self.leases.get(record.key.as_str()) {
+                Some(renewal) if renewal.revision == record.modified => renewal.expires_at,
+                None if is_first_round && was_dropped(view, record, address)? => now,
+                _ => now + LEASE_TIMEOUT,
+            };
+            seen.insert(record.key.as_str().to_owned(), Renewal { revision: record.modified, expires_at });
+
+            if now < expires_at {
+                let Some(address) = address else { continue };
                 live.replicas.insert(address);
                 if let Some(report) =
                     Report::from_lease(&lease).into_iter().find(|report| report.address.is_ipv4() == address.is_ipv4())
                 {
                     reports.entry(report.address).or_default().push(report);
                 }
-            } else if now - renewed_at > LEASE_RETENTION {
+            } else if now - expires_at > LEASE_RETENTION || !belongs_to_member(server, &lease) {
                 transactions.push(internal::delete(record));
             }
         }
@@ -113,16 +126,29 @@ impl Reconciler {
     }
 }
 
+/// Whether the endpoints were written after the lease's last renewal, and without its address. That is how a new leader learns
+/// that an earlier one has seen the lease expire.
+fn was_dropped(view: &View, lease: &Record, address: Option<SocketAddr>) -> Result<bool> {
+    let Some(address) = address else { return Ok(false) };
+    let endpoints_are_newer = view.get(ENDPOINTS).is_some_and(|endpoints| endpoints.modified > lease.modified);
+    Ok(endpoints_are_newer && !listed(view)?.replicas.contains(&address))
+}
+
+fn belongs_to_member(server: &Server, lease: &Value) -> bool {
+    let name = lease.text_at(&["metadata", "name"]);
+    server.context.replica.members().iter().any(|info| lease_name(&info.member.name) == name)
+}
+
 /// False with `--endpoint-reconciler-type=none`, which leaves the endpoints to somebody else.
 pub fn are_maintained(server: &Server) -> bool {
     server.context.settings.endpoint_reconciler == EndpointReconciler::Lease
 }
 
-/// The changes that remove an address from the endpoints. The last one stays: clients have no better one to try.
-pub fn without(registry: &Registry, view: &View, address: SocketAddr) -> Result<Vec<Transaction>> {
-    let listed = view.get(ENDPOINTS).map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
+/// The addresses in the stored endpoints.
+fn listed(view: &View) -> Result<Live> {
+    let endpoints = view.get(ENDPOINTS).map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
     let mut live = Live::default();
-    for subset in listed.list_at(&["subsets"]) {
+    for subset in endpoints.list_at(&["subsets"]) {
         let port = subset.list_at(&["ports"]).iter().find_map(|port| u16::try_from(port.int_at(&["port"])?).ok());
         for entry in subset.list_at(&["addresses"]).iter().chain(subset.list_at(&["notReadyAddresses"])) {
             let is_virtual = entry.text_at(&["hostname"]) == VIRTUAL_HOSTNAME;
@@ -130,6 +156,12 @@ pub fn without(registry: &Registry, view: &View, address: SocketAddr) -> Result<
             list.extend(entry.text_at(&["ip"]).parse::<IpAddr>().ok().zip(port).map(SocketAddr::from));
         }
     }
+    Ok(live)
+}
+
+/// The changes that remove an address from the endpoints. The last one stays: clients have no better one to try.
+pub fn without(registry: &Registry, view: &View, address: SocketAddr) -> Result<Vec<Transaction>> {
+    let mut live = listed(view)?;
     let mut transactions = Vec::new();
     if live.replicas.remove(&address) && !live.replicas.is_empty() {
         endpoints(registry, view, &live, &mut transactions)?;
@@ -287,7 +319,7 @@ fn slices(registry: &Registry, view: &View, live: &Live, transactions: &mut Vec<
     Ok(())
 }
 
-/// Creates the object, or updates these fields of it.
+/// Creates the object, or restores its labels and these fields. Other labels stay.
 fn create_or_update(
     registry: &Registry,
     view: &View,
@@ -300,10 +332,15 @@ fn create_or_update(
         return Ok(());
     };
     let existing = decode_stored(record)?;
-    if fields.iter().any(|field| existing.get(*field) != wanted.get(*field)) {
+    let labels = wanted["metadata"]["labels"].as_object().into_iter().flat_map(|labels| labels.keys());
+    let mut paths: Vec<Vec<&str>> = labels.map(|label| vec!["metadata", "labels", label]).collect();
+    paths.extend(fields.iter().map(|field| vec![*field]));
+
+    paths.retain(|path| existing.at(path) != wanted.at(path));
+    if !paths.is_empty() {
         transactions.push(internal::update(registry, record, |object| {
-            for field in fields {
-                object.set(&[*field], wanted[*field].clone());
+            for path in &paths {
+                object.set(path, wanted.at(path).cloned().unwrap_or_default());
             }
         })?);
     }

@@ -43,7 +43,7 @@ pub struct Identity {
 
 impl Identity {
     pub fn new(replica: &str, address: SocketAddr) -> Identity {
-        let name = format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]));
+        let name = lease_name(replica);
         let holder = format!("{name}_{}", uuid::Uuid::new_v4());
         Identity { name, holder, address, virtual_ip: watch::Sender::default(), has_resigned: AtomicBool::new(false) }
     }
@@ -144,6 +144,11 @@ pub async fn keep(server: Arc<Server>, identity: Arc<Identity>) {
             delay = Duration::ZERO;
         }
     }
+}
+
+/// The name of a replica's Lease.
+pub(super) fn lease_name(replica: &str) -> String {
+    format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]))
 }
 
 /// Base32 in lower case without padding (RFC 4648), like upstream's hash of the host name.

@@ -3,6 +3,7 @@
 
 mod balancers;
 mod direct;
+mod endpoints;
 mod health;
 mod status;
 
