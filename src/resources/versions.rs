@@ -246,9 +246,9 @@ pub async fn prepare(callouts: &Callouts, resource: &Arc<Resource>, sources: Vec
         return Ok(ready);
     }
 
-    let webhook = Arc::new(Call::new(callouts, configuration, version));
+    let new_call = || Call::new(callouts, configuration, version);
     for batch in batches(&missing, Source::size) {
-        ready.extend(shared_calls::convert(&webhook, resource, batch).await?);
+        ready.extend(shared_calls::convert(&new_call, resource, batch).await?);
     }
     Ok(ready)
 }

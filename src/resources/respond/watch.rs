@@ -194,7 +194,11 @@ impl EventEncoder {
         };
         let representation = self.representation.clone();
         match representation.prepare(notices.iter().filter_map(source).collect()).await {
-            Ok(_converted) => notices.into_iter().for_each(|notice| self.append(notice)),
+            Ok(_converted) => {
+                // Growing a chunk copies it.
+                self.chunk.reserve_exact(notices.iter().map(bytes_in_chunk).sum());
+                notices.into_iter().for_each(|notice| self.append(notice));
+            }
             Err(error) => {
                 self.append(Notice::Error(error));
                 self.has_ended = true;

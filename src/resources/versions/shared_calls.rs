@@ -73,13 +73,15 @@ struct Interest {
 }
 
 /// Converts one batch of objects to the version of the resource. Returns them in any order.
+///
+/// `new_call` decodes the webhook's CA bundle and looks up its client, so only a reader that starts a call runs it.
 pub(super) async fn convert(
-    webhook: &Arc<Call>,
+    new_call: &impl Fn() -> Call,
     resource: &Arc<Resource>,
     batch: &[Source],
 ) -> Result<Vec<Arc<Derived>>> {
     let mut ready = Vec::with_capacity(batch.len());
-    let mut interests = join_calls(webhook, resource, batch, Sharing::All, &mut ready);
+    let mut interests = join_calls(new_call, resource, batch, Sharing::All, &mut ready);
     let _waiting = Counted::new(WAITING.clone());
     let _metered =
         meter::waiting_for_webhook(Step::ConversionWebhook, &format!("{}.{}", resource.kind, resource.group));
@@ -103,7 +105,7 @@ pub(super) async fn convert(
             retried.sort_by_key(slot_address);
             let mut hasher = DefaultHasher::new();
             retried.iter().for_each(|source| slot_address(source).hash(&mut hasher));
-            interests = join_calls(webhook, resource, &retried, Sharing::SameObjects(hasher.finish()), &mut ready);
+            interests = join_calls(new_call, resource, &retried, Sharing::SameObjects(hasher.finish()), &mut ready);
         }
     }
     Ok(ready)
@@ -123,7 +125,7 @@ fn slot_address(source: &Source) -> Option<usize> {
 
 /// Adds the cached objects to `ready`, joins the calls in flight, and starts a call for the remaining objects.
 fn join_calls(
-    webhook: &Arc<Call>,
+    new_call: &impl Fn() -> Call,
     resource: &Arc<Resource>,
     sources: &[Source],
     sharing: Sharing,
@@ -161,7 +163,7 @@ fn join_calls(
     drop(in_flight);
 
     if !registration.sources.is_empty() {
-        scheduler::spawn(run_call(webhook.clone(), registration, sender));
+        scheduler::spawn(run_call(new_call(), registration, sender));
     }
     interests.into_values().collect()
 }
@@ -196,7 +198,7 @@ impl Drop for Registration {
     }
 }
 
-async fn run_call(webhook: Arc<Call>, registration: Registration, readers: watch::Sender<Option<Arc<CallOutcome>>>) {
+async fn run_call(webhook: Call, registration: Registration, readers: watch::Sender<Option<Arc<CallOutcome>>>) {
     let converted = tokio::select! {
         biased;
         () = readers.closed() => return,
