@@ -17,6 +17,9 @@ from figures import KIB, MIB, MemberFigures, Period, print_period
 from verdict import exceeds_memory_limit
 
 SAMPLES_PER_PERIOD = 6
+# Longer than a periodic task, such as a status check, holds memory and files.
+SECONDS_BETWEEN_READINGS = 2
+HEAP = "kontiki_memory_allocated_bytes"
 # A label and its value, except the bound of a histogram bucket.
 LABEL = re.compile(r'[{,](?!le=)(\w+="[^"]*")')
 # Each counter is the sum of the series that start with one of its prefixes.
@@ -119,7 +122,6 @@ class Probe:
         if self.process.poll() is not None:
             raise JobError(f"{self.member.name} has exited with status {self.process.returncode}")
         self.level("memory", self.memory.take())
-        self.level("files", sum(not target.endswith(".sst") for target in open_files(self.proc)))
         user_and_system_ticks = (self.proc / "stat").read_text().rpartition(")")[2].split()[11:13]
         self.count("cpu", sum(map(int, user_and_system_ticks)) / os.sysconf("SC_CLK_TCK"))
         io = read_numbers(self.proc / "io")
@@ -135,14 +137,25 @@ class Probe:
         self.seen_ssts |= ssts
         self.count("new_ssts", len(self.seen_ssts))
 
-    async def sample_metrics(self) -> None:
+    def count_files(self) -> int:
+        return sum(not target.endswith(".sst") for target in open_files(self.proc))
+
+    async def sample_retained(self) -> None:
+        """Takes the lower of two readings, because a task in progress could fake a leak, or hide a later one."""
+        earlier_files = self.count_files()
+        earlier = await scrape(self.cluster, self.member)
+        await asyncio.sleep(SECONDS_BETWEEN_READINGS)
+        self.level("files", min(earlier_files, self.count_files()))
         metrics = await scrape(self.cluster, self.member)
+        if HEAP in metrics:
+            self.level("heap", min(earlier[HEAP], metrics[HEAP]))
+        self.record_metrics(metrics)
+
+    def record_metrics(self, metrics: dict[str, float]) -> None:
         self.level("series", len(metrics))
         self.level("labels", len(set(LABEL.findall("".join(metrics)))))
         own = {name: value for name, value in metrics.items() if name.startswith("kontiki_") and "_bucket" not in name}
         self.figures.metrics = own
-        if "kontiki_memory_allocated_bytes" in own:
-            self.level("heap", own["kontiki_memory_allocated_bytes"])
         for name, prefixes in COUNTERS.items():
             if not (self.member.is_witness and name in ("flushed", "compacted")):
                 self.count(name, sum(value for series, value in own.items() if series.startswith(prefixes)))
@@ -184,7 +197,7 @@ class Recorder:
             probe.sample_process()
             probe.sample_disk()
             try:
-                await probe.sample_metrics()
+                await probe.sample_retained()
             except JobError as error:
                 self.count_failure(error)
 
