@@ -71,9 +71,23 @@ impl ControlPlane {
         } else if count_healthy(&remaining) >= needed {
             (Safe, balance(&remaining, needed))
         } else {
-            (Unsafe, advise_repair(&remaining, needed))
+            (Unsafe, self.advise(&remaining, needed))
         };
         Verdict { checks: vec![Check::new(QUORUM, outcome)] }
+    }
+
+    /// Says what to do about the unhealthy voters among those that would remain.
+    fn advise(&self, remaining: &[&Member], needed: usize) -> String {
+        let unhealthy = remaining.iter().filter(|voter| !voter.is_healthy());
+        let names = Vec::from_iter(unhealthy.map(|voter| voter.name.as_str()));
+        let is_shutting_down =
+            |name: &&str| self.findings().iter().any(|finding| finding.member == *name && finding.is_shutdown());
+        let balance = balance(remaining, needed);
+        if names.iter().all(is_shutting_down) {
+            format!("{balance}. Wait for {} to come back from the shutdown", names.join(", "))
+        } else {
+            format!("{balance}. Repair {} first: run `kontiki status`", names.join(", "))
+        }
     }
 }
 
@@ -120,7 +134,7 @@ impl Stop<'_> {
             let stopping = if self.scope == Scope::Machine { "machine" } else { "replica" };
             (Unsafe, format!("{}. The API would be down until the {stopping} is back", balance(&remaining, needed)))
         } else {
-            (Unsafe, advise_repair(&remaining, needed))
+            (Unsafe, self.control_plane.advise(&remaining, needed))
         };
         Check::new(QUORUM, outcome).unavoidable_if(are_others_healthy)
     }
@@ -206,15 +220,6 @@ fn count_healthy(voters: &[&Member]) -> usize {
 fn balance(remaining: &[&Member], needed: usize) -> String {
     let healthy = counted(count_healthy(remaining), "healthy voter remains", "healthy voters remain");
     format!("{healthy}, and a quorum needs {needed}")
-}
-
-fn advise_repair(remaining: &[&Member], needed: usize) -> String {
-    let unhealthy = remaining.iter().filter(|voter| !voter.is_healthy()).map(|voter| voter.name.as_str());
-    format!(
-        "{}. Repair {} first: run `kontiki status`",
-        balance(remaining, needed),
-        Vec::from_iter(unhealthy).join(", ")
-    )
 }
 
 fn controller(instances: Spread) -> Outcome {

@@ -118,6 +118,10 @@ impl Finding {
         self.is("clocks", "differ")
     }
 
+    pub(crate) fn is_shutdown(&self) -> bool {
+        self.is("process", "shutting_down")
+    }
+
     fn is_missing_listener(&self) -> bool {
         self.is("process", "no_listener")
     }
@@ -127,7 +131,7 @@ impl Finding {
         let is_untested = self.is("connections", "untried") || self.is("connections", "silent");
         let has_other_authority = self.is("start", "credentials_differ") && self.subject == "the CA";
         let is_unreachable = self.is_missing_listener() || self.is("connections", "no_new_connection");
-        is_untested || has_other_authority || is_unreachable || self.is("process", "shutting_down")
+        is_untested || has_other_authority || is_unreachable || self.is_shutdown()
     }
 }
 

@@ -170,7 +170,7 @@ def refuse_second_machine(site: Site) -> None:
 
     n2.run("systemctl reboot")
     wait_for("the finding", lambda: n1.fail("kontiki status --check", "n2 is shutting down"))
-    n1.fail("kontiki ok-to-stop n3", "Repair n2 first")
+    n1.fail("kontiki ok-to-stop n3", "Wait for n2 to come back")
     n2.run("systemctl is-active kontiki")
     wait_for("the shutdown", lambda: not n2.is_on)
     n2.finish_reboot()

@@ -149,12 +149,12 @@ impl Importer {
 }
 
 fn import(machine: &dyn Machine, config: &Config, path: &str) -> Result<Digests> {
-    let mut imported = store::import(machine, config, path, IMPORT_TIMEOUT)?;
+    let imported = store::import(machine, config, path, IMPORT_TIMEOUT)?;
     // The kubelet looks images up by their full names. containerd calls an image that has only a tag `import-DATE:TAG`.
-    imported.retain(|name, _| store::full_tag(name).is_none_or(|full_name| full_name == *name));
+    let is_full = |name: &String| store::full_tag(name).is_none_or(|full_name| full_name == *name);
     ensure!(
-        !imported.is_empty(),
-        "it has no image with a full name, such as docker.io/library/redis:7. Save the image by its name, and not by its ID"
+        !imported.is_empty() && imported.keys().all(is_full),
+        "it has an image without a full name, such as docker.io/library/redis:7. Save each image by its name, and not by its ID"
     );
 
     let repair = Repair { machine, config, view: VIEW, timeout: IMPORT_TIMEOUT };

@@ -1,6 +1,7 @@
 //! An operator changes the directory of archives, while the kubelet deletes images, the disk fills and the power fails.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::Rng;
@@ -144,10 +145,17 @@ impl Site {
     }
 }
 
+/// `IMAGE_SEEDS=100..5000` selects other seeds.
+fn seeds() -> Range<u64> {
+    let text = std::env::var("IMAGE_SEEDS").unwrap_or_else(|_| "0..100".into());
+    let (first, end) = text.split_once("..").expect("IMAGE_SEEDS must be a range");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
 #[test]
 fn images_of_the_archives_end_up_intact_and_pinned_and_no_others_are_pinned() {
     let mut restored_files = 0;
-    for seed in 0..std::env::var("IMAGE_SEEDS").map_or(100, |count| count.parse().unwrap()) {
+    for seed in seeds() {
         let mut site = Site::new(seed);
         site.simulate();
         site.check(seed);
@@ -171,6 +179,20 @@ fn image_that_the_node_has_pulled_since_stays() {
     let containerd = site.node.containerd.borrow();
     assert_eq!(containerd.images[IMAGES[0]].layers, ["new"]);
     assert!(containerd.images[IMAGES[0]].labels.contains_key(PIN_LABEL));
+}
+
+#[test]
+fn archive_is_reported_if_one_of_its_images_has_no_full_name() {
+    let mut site = Site::new(0);
+    let images = vec![(IMAGES[0].into(), vec!["old"]), ("import-2027-01-05:7".into(), vec!["new"])];
+    let archive = site.node.containerd.borrow_mut().save(images);
+    site.node.machine.put(&format!("{ARCHIVE_DIR}/a.tar"), &archive);
+    site.node.containerd.borrow_mut().free_bytes = DISK_BYTES;
+    site.node.containerd.borrow_mut().is_kubelet_active = true;
+    site.run_passes(2, Duration::ZERO);
+
+    let problems = problems(&site.node.machine);
+    assert!(problems.len() == 1 && problems[0].message.contains("an image without a full name"), "{problems:?}");
 }
 
 #[test]
