@@ -47,8 +47,8 @@
 //!
 //! # A failover
 //!
-//! `model::timing` measures round trips, syncs and the gaps between the leader's messages. With these, `peer::detector`
-//! suspects a leader, and `consensus::election` campaigns once a quorum shares the suspicion.
+//! `model::link` estimates each link, and `model::timing` measures syncs and the gaps between the leader's messages.
+//! With these, `peer::detector` suspects a leader, and `consensus::election` campaigns once a quorum shares the suspicion.
 //!
 //! A leader that sends heartbeats may still be unable to commit. Members therefore probe each other (`peer::probes`),
 //! and exchange what they observe of their disks and links (`model::health`). `consensus::rules` decides when a leader
@@ -73,7 +73,8 @@
 //! - If it can't dial a replica, that replica opens the connection for it (`peer::callback`).
 //! - If it lags, it skips the entries that all replicas have (`peer::skip`).
 //! - It keeps entries until all replicas have them, within a budget (`peer::retention`, `upkeep::purge`).
-//! - With the sleep option, it gets only keepalives while the replicas work (`model::sleep`).
+//! - With the sleep option, it gets only keepalives while the replicas work (`model::sleep`). A replica that has just
+//!   started then compares logs with the others first (`consensus::boot_check`).
 #![forbid(unsafe_code)]
 
 mod consensus;

@@ -9,15 +9,16 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
+use super::boot_check::BootCheck;
 use super::changes::ServerChanges;
 use super::leader::Term;
 use super::membership::Manager;
@@ -25,9 +26,10 @@ use super::route::Route;
 use super::rules::{self, Failure};
 use crate::fencing::divergence::DivergenceRecord;
 use crate::model::identity::is_witness;
+use crate::model::link::PROBE_INTERVAL;
 use crate::model::sleep::shares_suspicion;
-use crate::model::timing::{Measurements, PROBE_INTERVAL};
-use crate::model::types::{LeaderId, Membership, NodeId, TypeConfig, Vote, is_quorum};
+use crate::model::timing::Measurements;
+use crate::model::types::{LeaderId, LogId, Membership, NodeId, TypeConfig, Vote, is_quorum};
 use crate::peer::detector::{Ballot, Cause, Detector};
 use crate::runtime::watch;
 #[cfg(test)]
@@ -45,6 +47,7 @@ pub(crate) struct Elections {
     route: Route,
     manager: Manager,
     divergence: DivergenceRecord,
+    boot_check: BootCheck,
     /// A sole voter doesn't elect itself before this time. It may be an old disk image or a restored backup, and the
     /// live cluster needs time to connect and fence it.
     listens_until: Instant,
@@ -71,7 +74,8 @@ impl Elections {
     ) -> Elections {
         let invitations = Arc::new(watch::Sender::new(0));
         let last_failure = Arc::default();
-        Elections { route, manager, divergence, listens_until, invitations, last_failure }
+        let boot_check = BootCheck::new(route.clone());
+        Elections { route, manager, divergence, boot_check, listens_until, invitations, last_failure }
     }
 
     fn id(&self) -> NodeId {
@@ -87,17 +91,25 @@ impl Elections {
     }
 
     /// How long the agreement to an election is valid, and how long others get to win one.
-    fn quorum_timeout(&self) -> Duration {
-        3 * self.measurements().floors.election_max + self.measurements().slack()
+    fn quorum_timeout(&self, slack: Duration) -> Duration {
+        3 * self.measurements().floors.election_max + slack
     }
 
     fn may_lead(&self) -> bool {
         self.route.missing().allow_leading() && !self.divergence.has_diverged()
     }
 
-    /// Acts in the current role, and starts over whenever the role, vote or membership changes. Runs until Raft stops.
-    /// Calls to Raft fail only after it has stopped, so this module ignores their errors.
+    /// Runs until Raft stops. Calls to Raft fail only after that, so this module ignores their errors.
     pub(crate) async fn run(self) {
+        tokio::select! {
+            biased;
+            () = self.act_in_each_role() => {}
+            () = self.boot_check.run().then(|()| pending()) => {}
+        }
+    }
+
+    /// Acts in the current role, and starts over whenever the role, vote or membership changes.
+    async fn act_in_each_role(&self) {
         let mut changes = ServerChanges::of(&self.route.raft);
         self.detector().expect_winner(Duration::ZERO);
         loop {
@@ -255,7 +267,7 @@ impl Elections {
             if is_voter && self.may_lead() && began.elapsed() >= self.campaign_delay(membership) {
                 let term = log.vote().map_or(0, |vote| vote.leader_id.term);
                 let request = VoteRequest::new(Vote::new(term + 1, self.id()), log.last());
-                if timeout(self.quorum_timeout(), self.collect_pre_votes(&request, membership)).await.is_err() {
+                if !self.collect_pre_votes(&request, membership).await {
                     continue;
                 }
                 // Raft's core has yet to choose the term, so the ballot names the highest possible candidate.
@@ -279,40 +291,70 @@ impl Elections {
         let lag = self.measurements().sync_lag().saturating_sub(self.measurements().floors.heartbeat);
         #[cfg(test)]
         let lag = if Host::has_bug(Bug::NeverStandsBack) { Duration::ZERO } else { lag };
-        lag + if stands_back { self.quorum_timeout() } else { Duration::ZERO }
+        // A slow link to the witness must not delay the only replica that is left.
+        let rivals = self.route.peers.replicas().into_iter();
+        let slack = rivals.map(|id| self.measurements().slack_if_answering(id)).max().unwrap_or_default();
+        lag + if stands_back { self.quorum_timeout(slack.min(self.measurements().slack())) } else { Duration::ZERO }
     }
 
-    /// Requests pre-votes until a quorum agrees. Voters are asked concurrently, so that a silent one delays nothing.
-    async fn collect_pre_votes(&self, request: &VoteRequest<TypeConfig>, membership: &Membership) {
+    /// Requests pre-votes until a quorum agrees, and returns false if the first agreement expires before that. Voters are
+    /// asked concurrently, so that a silent one delays nothing.
+    async fn collect_pre_votes(&self, request: &VoteRequest<TypeConfig>, membership: &Membership) -> bool {
         #[cfg(test)]
         if Host::has_bug(Bug::CampaignsAlone) {
-            return;
+            return true;
         }
+        let others = membership.voter_ids().filter(|id| *id != self.id());
+        let mut asked: FuturesUnordered<_> = others.map(|id| self.ask_until_agreed(id, request)).collect();
+        let mut agreed = BTreeSet::new();
+        let mut expires = None;
+        // A sole voter needs no follower.
+        let mut has_follower = asked.is_empty();
+        while !(has_follower && self.is_quorum(membership, &agreed)) {
+            let agreement = async {
+                match asked.next().await {
+                    Some(agreement) => agreement,
+                    None => pending().await,
+                }
+            };
+            let agreement = match expires {
+                Some(expires) => timeout_at(expires, agreement).await.ok(),
+                None => Some(agreement.await),
+            };
+            let Some((id, log)) = agreement else { return false };
+
+            expires.get_or_insert_with(|| Instant::now() + self.quorum_timeout(self.measurements().slack()));
+            agreed.insert(id);
+            has_follower |= rules::can_catch_up(self.id(), self.route.log.last_purged(), log);
+        }
+        true
+    }
+
+    /// Returns the voter with its last entry. A late request is repeated but not abandoned, because the link may have
+    /// become slow since it was last measured.
+    async fn ask_until_agreed(&self, id: NodeId, request: &VoteRequest<TypeConfig>) -> (NodeId, Option<LogId>) {
         let counts = |answer: &VoteResponse<TypeConfig>| {
             let is_needed = rules::counts_agreement(self.id(), request.last_log_id, answer.last_log_id);
             #[cfg(test)]
             let is_needed = is_needed && !self.ignores_its_log();
-            is_needed && agrees(request, answer)
+            is_needed && agrees(request, answer) && self.may_ally_with(id)
         };
-        let ask_until_granted = async |id| {
-            let mut invitations = self.invitations.subscribe();
-            loop {
-                if let Some(answer) = self.route.peers.pre_vote(id, request).await.filter(counts) {
-                    return (id, answer.last_log_id);
-                }
-                drop(timeout(self.measurements().floors.heartbeat, invitations.changed()).await);
+        let ask = || async { if self.may_ally_with(id) { self.route.peers.pre_vote(id, request).await } else { None } };
+        let mut invitations = self.invitations.subscribe();
+        let mut requests = FuturesUnordered::new();
+        loop {
+            requests.push(ask());
+            let Ok(answer) = timeout(PROBE_INTERVAL, requests.next()).await else { continue };
+            if let Some(answer) = answer.flatten().filter(counts) {
+                return (id, answer.last_log_id);
             }
-        };
-        let mut asked: FuturesUnordered<_> =
-            membership.voter_ids().filter(|id| *id != self.id()).map(ask_until_granted).collect();
-        let mut agreed = BTreeSet::new();
-        // A sole voter needs no follower.
-        let mut has_follower = asked.is_empty();
-        while !(has_follower && self.is_quorum(membership, &agreed)) {
-            let Some((id, log)) = asked.next().await else { return pending().await };
-            agreed.insert(id);
-            has_follower |= rules::can_catch_up(self.id(), self.route.log.last_purged(), log);
+            drop(timeout(self.measurements().floors.heartbeat, invitations.changed()).await);
         }
+    }
+
+    /// Whether this member may count the other's pre-vote, and grant it one.
+    fn may_ally_with(&self, id: NodeId) -> bool {
+        !is_witness(id) || self.boot_check.may_rely_on_witness()
     }
 
     /// Whether these peers and this replica are a quorum.
@@ -337,7 +379,8 @@ impl Elections {
         let is_blocked = self.route.peers.local().health.is_blocked();
         let is_sleeping_witness = self.route.peers.local().sleep.pauses(self.id());
         let suspects = shares_suspicion(self.detector().agrees(), is_sleeping_witness);
-        let vote_granted = rules::agrees(request.last_log_id, last, suspects, is_blocked);
+        let vote_granted = rules::agrees(request.last_log_id, last, suspects, is_blocked)
+            && self.may_ally_with(request.vote.leader_id.node_id);
         VoteResponse { vote, vote_granted, last_log_id: last }
     }
 

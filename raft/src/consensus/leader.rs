@@ -19,8 +19,8 @@ use super::route::Route;
 use super::rules::{Failure, Followers, Verdict, judge, locks_out_rival, stands_back, starves_rival};
 use crate::model::health::Conditions;
 use crate::model::identity::is_witness;
+use crate::model::link::{MAX_TIMEOUT, PROBE_INTERVAL};
 use crate::model::sleep::{Delays, SETTLE_TIME, WakeCause, is_late};
-use crate::model::timing::PROBE_INTERVAL;
 use crate::model::types::{LogId, Membership, NodeId, TypeConfig, Vote};
 use crate::peer::health::{Activity, Health};
 use crate::peer::pulses::Pulses;
@@ -150,6 +150,7 @@ impl Term<'_> {
         let mut to_probe = Vec::new();
         let mut core_hung_for = Duration::ZERO;
         let mut failing_for = Duration::ZERO;
+        let mut awaiting_witness_for = Duration::ZERO;
         let _clear_stalled = ClearStalledOnDrop(&local.health);
         local.sleep.wake(WakeCause::Election, SETTLE_TIME);
         loop {
@@ -159,9 +160,13 @@ impl Term<'_> {
             let can_serve = self.route.missing().allow_leading()
                 && last_transfer_term.load(Ordering::Acquire) < self.vote.leader_id.term
                 && core_hung_for < local.adapt_timeout(3 * floors.election_max);
-            if can_serve {
-                // A transfer is a sign of life for both sides, and probes would take a third of a slow link.
-                to_probe.iter().filter(|id| !peers.is_transferring(**id)).for_each(|id| self.probe(*id));
+            let is_silent = !awaiting_witness_for.is_zero();
+            self.route.awaits_witness.store(is_silent, Ordering::Relaxed);
+            if can_serve && !is_silent {
+                // A transfer is a sign of life for both sides, and probes would take a third of a slow link. On a silent
+                // link they would pile up.
+                let is_worth_probing = |id: &&NodeId| peers.is_connected(**id) && !peers.is_transferring(**id);
+                to_probe.iter().filter(is_worth_probing).for_each(|id| self.probe(*id));
                 if pulses.beat() {
                     drop(raft.trigger().heartbeat().await);
                 }
@@ -178,10 +183,17 @@ impl Term<'_> {
                 follower.unconfirmed =
                     if acknowledged.contains(id) { Duration::ZERO } else { follower.unconfirmed + floors.heartbeat };
             }
-            let verdict = self.judge(&mut followers, &(&acknowledged | &probed));
+            let (verdict, answering) = self.judge(&mut followers, &(&acknowledged | &probed));
+            let awaits_witness = can_serve && self.awaits_witness(verdict, &answering);
+            awaiting_witness_for =
+                if awaits_witness { awaiting_witness_for + floors.heartbeat } else { Duration::ZERO };
             match verdict {
                 Verdict::Works => failing_for = Duration::ZERO,
                 Verdict::Irreplaceable => {}
+                Verdict::GivesWay(failure) if awaiting_witness_for >= local.adapt_timeout(MAX_TIMEOUT) => {
+                    return failure;
+                }
+                Verdict::GivesWay(_) if awaits_witness => {}
                 // Act only on a verdict that persists, because the followers' conditions may be one probe out of date.
                 Verdict::GivesWay(failure) if failing_for >= local.adapt_timeout(floors.election_max) => {
                     return failure;
@@ -189,7 +201,8 @@ impl Term<'_> {
                 Verdict::GivesWay(_) => failing_for += floors.heartbeat,
             }
             let needs_probe = |(id, follower): &(&NodeId, &FollowerTimers)| {
-                // Only a probe can fetch the condition of a replica that has stopped calling.
+                // Only a probe can fetch the condition of a replica that has stopped calling
+                // (`leader_that_only_callbacks_reach_gives_way`).
                 let has_stopped_calling = !is_witness(**id) && follower.uncalled > PROBE_INTERVAL + floors.election_max;
                 has_stopped_calling && local.dialer.has_called_back()
                     || verdict != Verdict::Works
@@ -200,6 +213,16 @@ impl Term<'_> {
                 followers.iter().filter(needs_probe).map(|(id, _)| *id).filter(|id| !local.sleep.pauses(*id)).collect();
             pulses.update(can_serve && verdict == Verdict::Works, followers.keys().copied(), &to_probe);
         }
+    }
+
+    /// Whether no replica answers, and the link to the witness may only be slow. An election would need the same link,
+    /// so the leader stays for a while. It falls silent meanwhile, which lets the others elect a successor if they can.
+    ///
+    /// Tests: `leader_stays_if_a_download_begins_as_its_follower_dies`, `follower_takes_over_from_a_leader_that_hears_nothing`.
+    fn awaits_witness(&self, verdict: Verdict, answering: &BTreeSet<NodeId>) -> bool {
+        matches!(verdict, Verdict::GivesWay(Failure::NoQuorumAnswers | Failure::NoQuorumWorks))
+            && answering.iter().all(|id| is_witness(*id))
+            && self.membership.voter_ids().any(|id| is_witness(id) && self.route.peers.has_connection(id))
     }
 
     /// Probes a follower in the background.
@@ -219,8 +242,13 @@ impl Term<'_> {
     }
 
     /// Updates the followers' timers after a heartbeat, publishes which voters are stalled, and applies the rules.
-    /// `answered` contains the followers that answered during this heartbeat.
-    fn judge(&self, followers: &mut BTreeMap<NodeId, FollowerTimers>, answered: &BTreeSet<NodeId>) -> Verdict {
+    /// `answered` contains the followers that answered during this heartbeat. Also returns those that still
+    /// count as answering.
+    fn judge(
+        &self,
+        followers: &mut BTreeMap<NodeId, FollowerTimers>,
+        answered: &BTreeSet<NodeId>,
+    ) -> (Verdict, BTreeSet<NodeId>) {
         let local = self.route.peers.local();
         let conditions = local.health.conditions();
         let floors = local.measurements.floors;
@@ -249,7 +277,7 @@ impl Term<'_> {
                 activity: local.health.activity(id),
             };
             follower.observe(floors.heartbeat, observation);
-            let time_limit = local.adapt_timeout_for(id, 2 * floors.election_max);
+            let time_limit = 2 * floors.election_max + local.measurements.link_slack(id);
             // A learner is expected to be behind.
             let is_voter = self.membership.voter_ids().any(|voter| voter == id);
             if is_voter && follower.awaited_for >= TIMEOUTS_BEFORE_REPORT * time_limit {
@@ -273,14 +301,20 @@ impl Term<'_> {
         if locks_out || starves {
             summary.working.retain(|id| !is_witness(*id));
         }
-        if local.sleep.is_enabled() && self.needs_witness(followers, &summary, &conditions) {
-            local.sleep.wake(WakeCause::LateReplica, SETTLE_TIME);
+        if local.sleep.is_enabled() {
+            let has_acknowledged = |id| is_witness(id) || followers.get(&id).is_none_or(|it| it.matching.is_some());
+            if self.needs_witness(followers, &summary, &conditions) {
+                local.sleep.wake(WakeCause::LateReplica, SETTLE_TIME);
+                local.sleep.set_depends_on_witness(true);
+            } else if self.membership.voter_ids().all(has_acknowledged) {
+                local.sleep.set_depends_on_witness(false);
+            }
         }
         #[cfg(test)]
         if Host::has_bug(Bug::LeadsWithoutQuorum) {
-            return Verdict::Works;
+            return (Verdict::Works, summary.answering);
         }
-        judge(self.id(), &summary, &conditions, self.membership)
+        (judge(self.id(), &summary, &conditions, self.membership), summary.answering)
     }
 
     /// Whether a voting replica, which may be this one, holds up writes or reads.

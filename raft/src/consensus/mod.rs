@@ -4,9 +4,10 @@
 //!   There, `deferral` lets batches share an entry.
 //! - `machine` applies committed entries.
 //! - Failover: `election` campaigns and `leader` sends heartbeats, both by the `rules`. `monitor` watches the leader, the disk
-//!   and the `quorum`. They wait for `changes`.
+//!   and the `quorum`. They wait for `changes`. After a start, `boot_check` may hold an election back.
 
 pub(crate) mod barrier;
+mod boot_check;
 pub(crate) mod changes;
 pub(crate) mod deferral;
 pub(crate) mod election;

@@ -1,7 +1,7 @@
 //! Sends proposals and reads to the current leader, which is this replica or a peer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -17,8 +17,8 @@ use crate::log::Log;
 use crate::model::format::VoteForm;
 use crate::model::health::Problem;
 use crate::model::identity::is_witness;
+use crate::model::link::MAX_TIMEOUT;
 use crate::model::status::Leadership;
-use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::{Batch, NodeId, TypeConfig, Vote, is_quorum};
 use crate::peer::Peers;
 use crate::peer::message::ProposeAnswer;
@@ -49,6 +49,8 @@ pub(crate) struct Route {
     pub(crate) lease: Option<Duration>,
     /// The last term in which this replica was leader and started a leadership transfer.
     pub(crate) last_transfer_term: Arc<AtomicU64>,
+    /// Whether this leader sends no heartbeats, not even for reads (`Term::awaits_witness`).
+    pub(crate) awaits_witness: Arc<AtomicBool>,
     pub(crate) quorum: Quorum,
     pub(crate) deferral: Deferral,
     pub(crate) tasks: Tasks,
@@ -232,6 +234,9 @@ impl Route {
         {
             assert!(lease < self.peers.local().measurements.floors.election_max, "a lease ends before its promise");
             return Some(read.index);
+        }
+        if self.awaits_witness.load(Ordering::Relaxed) {
+            return None;
         }
         let round = confirmations.begin_round();
         let read = ask(ReadPolicy::ReadIndex.into()).await?;

@@ -70,6 +70,8 @@ pub(crate) fn judge(leader: NodeId, followers: &Followers, conditions: &Conditio
 
 /// Whether a replica answers the leader but can't call it, and could lead without it. If the witness can't dial the leader
 /// either, the leader probably accepts no connections, not even those of clients. Callbacks must not hide that.
+///
+/// Test: `leader_that_only_callbacks_reach_gives_way`.
 pub(crate) fn locks_out_rival(
     leader: NodeId,
     followers: &Followers,
@@ -85,6 +87,8 @@ pub(crate) fn locks_out_rival(
 
 /// Whether the large packets of `id` don't reach a replica that could lead without it, and whose own do arrive. The witness
 /// gets only small TCP segments, so it must not hide that fault: clients probably lose those packets too.
+///
+/// Test: `leader_whose_large_packets_reach_only_the_witness_gives_way`.
 pub(crate) fn starves_rival(id: NodeId, rival: NodeId, conditions: &Conditions, members: &Membership) -> bool {
     #[cfg(test)]
     if Host::has_bug(Bug::WitnessHidesWrongMtu) {
@@ -100,6 +104,8 @@ pub(crate) fn starves_rival(id: NodeId, rival: NodeId, conditions: &Conditions, 
 
 /// Whether a leader that works should still transfer the leadership: all its links are unstable, and the other voters are a
 /// quorum without any fault. Its successor has only one such link, and so stays.
+///
+/// Test: `member_that_loses_packets_is_named_and_does_not_lead`.
 pub(crate) fn has_worst_links(leader: NodeId, conditions: &Conditions, members: &Membership) -> bool {
     let others: BTreeSet<NodeId> = members.voter_ids().filter(|id| *id != leader).collect();
     others.iter().all(|id| conditions.0.contains_key(id) && conditions.is_unstable(leader, *id))

@@ -3,6 +3,8 @@
 
 use crate::log::{Log, REMOVED};
 use crate::model::config::StartError;
+use crate::model::identity::is_witness;
+use crate::model::types::NodeId;
 
 /// The key of the row that holds the message of a permanent exclusion. A removal has its own row, [`REMOVED`].
 pub(crate) const ROW: &[u8] = b"m/excluded";
@@ -32,13 +34,13 @@ impl Exclusion {
     }
 
     /// Records a permanent exclusion, so that later starts fail with the same reason even if no peer is reachable.
-    pub(crate) async fn record(&self, log: &Log, name: &str) {
+    pub(crate) async fn record(&self, log: &Log, name: &str, node: NodeId) {
         let written = match self {
             // Peers refuse it for as long as the cause lasts.
             Exclusion::Wiped { .. } | Exclusion::Duplicate { .. } => return,
             Exclusion::Removed { .. } => log.put(REMOVED, REMOVED.to_vec()).await,
             Exclusion::Forked { .. } | Exclusion::Replaced { .. } => {
-                match kontiki_storage::codec::seal(ROW, &self.reason(name)) {
+                match kontiki_storage::codec::seal(ROW, &self.reason(name, node)) {
                     Ok(row) => log.put(ROW, row).await,
                     Err(error) => Err(std::io::Error::other(error)),
                 }
@@ -50,17 +52,26 @@ impl Exclusion {
     }
 
     /// The error with which the start of the replica `name` fails.
-    pub(crate) fn error(&self, name: &str) -> StartError {
+    pub(crate) fn error(&self, name: &str, node: NodeId) -> StartError {
         match self {
             Exclusion::Wiped { peer } => StartError::Wiped { name: name.to_owned(), peer: peer.clone() },
             Exclusion::Removed { .. } => StartError::Removed(name.to_owned()),
-            _ => StartError::Excluded(self.reason(name)),
+            _ => StartError::Excluded(self.reason(name, node)),
         }
     }
 
     /// The message for the operator: what has happened, and what to do.
-    pub(crate) fn reason(&self, name: &str) -> String {
+    pub(crate) fn reason(&self, name: &str, node: NodeId) -> String {
         match self {
+            // A witness has no objects to continue with.
+            Exclusion::Forked { peer } if is_witness(node) => format!(
+                "the log of the witness {name} contradicts committed entries of {peer}, whose log the cluster keeps. \
+                 Run `kontiki member remove {name}`, and add a new witness"
+            ),
+            Exclusion::Replaced { peer, address, own, other } if is_witness(node) => format!(
+                "the witness {name} belongs to cluster {own:016x}, and {peer} at {address} to cluster {other:016x}, which \
+                 has the same CA and keeps serving. Add a new witness to that cluster"
+            ),
             Exclusion::Wiped { peer } => {
                 format!("{peer} knows this replica with another data directory: it must not rejoin under the same name")
             }

@@ -21,6 +21,7 @@ use super::wal::files;
 use crate::model::config::StartError;
 
 const FILE: &str = "SYNCED";
+const LAST_RESORT: &str = ". If not, restore a snapshot, or continue with what is left: kontiki recover --accept-loss";
 
 /// The open marker file.
 pub(super) struct Marker(File);
@@ -105,8 +106,15 @@ pub(super) fn check<D: Borrow<DB>>(
     };
     let detail = format!(
         "the log is corrupt: {loss}. Put the files back if you have them. Otherwise, if the other members have a \
-         quorum, move the data directory aside, remove this replica from the cluster and let it rejoin. If not, \
-         restore a snapshot, or continue with what is left: kontiki recover --accept-loss"
+         quorum, move the data directory aside, remove this replica from the cluster and let it rejoin{LAST_RESORT}"
     );
     Ok((db, Some(StartError::Foreign { path: dir.to_owned(), detail })))
+}
+
+/// Removes the advice that doesn't apply to a witness, which has no objects to continue with.
+pub(crate) fn for_witness(mut error: StartError) -> StartError {
+    if let StartError::Foreign { detail, .. } = &mut error {
+        *detail = detail.replace(LAST_RESORT, "");
+    }
+    error
 }

@@ -37,6 +37,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
 use self::marker::Marker;
+pub(crate) use self::marker::for_witness;
 pub(crate) use self::rows::{
     DIVERGENCE, IDENTITY, LogMetadata, MEMBERS, REMOVED, create, exists, open_read_only, open_tolerating_loss,
     read_entry, read_metadata, scan, seal_identity, take_over, unseal_metadata,

@@ -12,6 +12,8 @@
 //! 3. A sleeping witness suspects nobody, so it neither campaigns nor grants a pre-vote. When it wakes, it asks the
 //!    leader for heartbeats, and waits a whole timeout for them.
 //! 4. One replica is enough to wake the witness. A witness without recent keepalives is awake.
+//! 5. A sleeping witness can't tell whether a drive has lost writes. So a replica that has just started compares logs with
+//!    the others before it relies on the witness (`consensus::boot_check`).
 
 use std::time::Duration;
 
@@ -94,11 +96,18 @@ pub(crate) struct Periods {
     pub(crate) keepalive_lifetime: Duration,
     /// One hour.
     pub(crate) rehearsal: Duration,
+    /// How long a replica that has just started waits for the others. Two minutes cover a boot after a power cut.
+    pub(crate) boot_wait: Duration,
 }
 
 impl Periods {
     pub(crate) fn of(timing: &Timing) -> Periods {
-        Periods { keepalive: 5 * timing.audit, keepalive_lifetime: 12 * timing.audit, rehearsal: 720 * timing.audit }
+        Periods {
+            keepalive: 5 * timing.audit,
+            keepalive_lifetime: 12 * timing.audit,
+            rehearsal: 720 * timing.audit,
+            boot_wait: 24 * timing.audit,
+        }
     }
 }
 
@@ -106,7 +115,7 @@ impl Periods {
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WitnessReadiness {
-    /// The time since the check.
+    /// The age of the oldest evidence, which is usually the last rehearsal.
     pub age: Duration,
     /// Why the witness is not ready.
     pub problem: Option<String>,

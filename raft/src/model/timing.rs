@@ -1,10 +1,10 @@
 //! Measures round trips, syncs and the gaps between a leader's messages. Timeouts derive from these, so that nobody has
 //! to tune them for a slow link or disk. [`Timing`] has their floors, and [`MAX_TIMEOUT`] is their ceiling.
 //!
-//! A timeout is its floor plus a *slack* for measured latency. The slack for a quorum follows the fastest quorum, so a
-//! slow member lengthens only the exchanges with itself.
+//! A timeout is its floor plus a *slack* for measured latency. `link` has the timeouts of a single link. Those for a
+//! leader and a quorum are here. They follow the fastest quorum, so a slow member lengthens only the exchanges with itself.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,29 +13,21 @@ use tokio::time::Instant;
 
 use super::config::Timing;
 use super::identity::is_witness;
+use super::link::{LinkEstimate, MAX_PROMPT_ROUND_TRIP, MAX_TIMEOUT, Median, Wait};
 use super::types::{LeaderId, NodeId};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// The longest time that a replica waits for a leader or for an election.
-pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the round trip to each member is measured, unless the cluster is steady.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time in which half of a long gap is forgotten.
 const GAP_HALF_LIFE: Duration = Duration::from_secs(30);
 /// A gap of this many timeouts is an outage. It says nothing about the gaps of a working leader.
 const OUTAGE_TIMEOUTS: u32 = 3;
-/// The longest timeout for a leader, however often it has stalled. Four round trips are added to it.
+/// The longest timeout for a leader, however often it has stalled. Four round trips are added to it: the shortest recent
+/// ones, because stalls lengthen the others.
 const MAX_SILENCE: Duration = Duration::from_millis(750);
-/// The round trip for [`MAX_SILENCE`] is the shortest in this many probe intervals, because stalls lengthen the others.
-const RECENT_ROUND_TRIPS: usize = 16;
-/// A peer that has not answered for this time and three round trips no longer lengthens timeouts.
-const ANSWER_LIFETIME: Duration = Duration::from_secs(4);
 /// A sync is overdue after three syncs of the fastest quorum, within these limits.
 const MIN_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_SYNC_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest round trip at which a failover with the witness counts as prompt. It takes about seven round trips.
-const MAX_PROMPT_ROUND_TRIP: Duration = Duration::from_millis(750);
 
 /// What a replica has measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,28 +46,6 @@ pub struct PeerTiming {
     pub sync: Duration,
     /// The silence after which the peer is suspected, if it leads.
     pub timeout: Duration,
-}
-
-/// The median of the last three samples. It ignores a single outlier, and follows a change with the second sample.
-#[derive(Default)]
-struct Median(Option<[Duration; 3]>);
-
-impl Median {
-    fn add(&mut self, sample: Duration) {
-        let [_, older, newer] = self.0.unwrap_or([sample; 3]);
-        self.0 = Some([older, newer, sample]);
-    }
-
-    fn newest(&self) -> Duration {
-        let [_, _, newest] = self.0.unwrap_or_default();
-        newest
-    }
-
-    fn get(&self) -> Duration {
-        let mut samples = self.0.unwrap_or_default();
-        samples.sort_unstable();
-        samples[1]
-    }
 }
 
 /// The syncs of this replica's log, as its writer records them.
@@ -141,41 +111,16 @@ pub(crate) struct Measurements {
 
 #[derive(Default)]
 struct Peer {
-    round_trip: Median,
-    /// The shortest round trip of each recent interval, with its beginning.
-    shortest: VecDeque<(Duration, Instant)>,
-    sync: Duration,
-    /// The peer was suspected or its connection was closed, and it has not answered since.
-    is_lost: bool,
+    link: LinkEstimate,
     /// The longest recent gap between its messages as a leader, and when it ended.
     gap: Option<(Duration, Instant)>,
     /// The peer's last message as a leader.
     heard: Option<(LeaderId, Instant)>,
-    /// The peer's last answer to a probe, which needs neither its disk nor Raft's core.
-    probed: Option<Instant>,
-    /// The end of the last pause in the probes, which may be in the future.
-    resumed: Option<Instant>,
     /// The peer's last answer to a heartbeat.
     acknowledged: Option<Instant>,
 }
 
 impl Peer {
-    fn answers(&self) -> bool {
-        !self.is_lost
-            && self
-                .probed
-                .max(self.resumed)
-                .is_some_and(|at| at.elapsed() < ANSWER_LIFETIME + 3 * self.round_trip.get())
-    }
-
-    fn shortest_round_trip(&self) -> Option<Duration> {
-        self.shortest.iter().map(|(round_trip, _)| *round_trip).min()
-    }
-
-    fn slack(&self) -> Duration {
-        3 * self.round_trip.get() + 2 * self.sync
-    }
-
     /// The longest recent gap between the peer's messages, decayed by [`GAP_HALF_LIFE`].
     fn gap(&self) -> Duration {
         let faded =
@@ -186,8 +131,8 @@ impl Peer {
     /// The silence after which this peer is suspected as a leader. A lost packet delays the following ones by a round
     /// trip, so the expected gap is at least a heartbeat plus a round trip.
     fn timeout(&self, floors: &Timing) -> Duration {
-        let gap = self.gap().max(floors.heartbeat + self.round_trip.get());
-        let shortest = self.shortest_round_trip().unwrap_or_default();
+        let gap = self.gap().max(floors.heartbeat + self.link.round_trip());
+        let shortest = self.link.shortest_round_trip().unwrap_or_default();
         let ceiling = MAX_SILENCE.max(2 * floors.election_max) + 4 * shortest;
         #[cfg(test)]
         let ceiling = if Host::has_bug(Bug::GetsUsedToStalls) { MAX_TIMEOUT } else { ceiling };
@@ -214,41 +159,58 @@ impl Measurements {
         }
     }
 
-    /// The value of `measure` for the slowest member of the fastest quorum. If no quorum answers, the value for the
-    /// slowest member that does. `own` is this replica's value.
-    fn of_quorum(&self, own: Duration, measure: fn(&Peer) -> Duration) -> Duration {
+    /// The value of `measure` for the slowest member of the fastest quorum that answers. `own` is this replica's value.
+    /// Without such a quorum, any peer may turn out to complete one, so this is the value for the slowest of all.
+    fn of_quorum(&self, own: Duration, measure: fn(&LinkEstimate) -> Duration) -> Duration {
         let voters = self.voters.lock();
         let peers = self.peers.lock();
         // A replica that has just been started or invited knows no voters yet.
-        let counts = |(id, peer): &(&NodeId, &Peer)| peer.answers() && (voters.is_empty() || voters.contains(id));
-        let mut all: Vec<_> = peers.iter().filter(counts).map(|(_, peer)| measure(peer)).collect();
-        if voters.contains(&self.own) {
-            all.push(own);
-        }
-        all.sort_unstable();
-        let slowest = all.get(voters.len() / 2).filter(|_| !voters.is_empty()).or(all.last());
+        let is_voter = |id: &NodeId| voters.is_empty() || voters.contains(id);
+        let links = || peers.iter().filter(|(id, _)| is_voter(id)).map(|(_, peer)| &peer.link);
+        let own_if_voter = voters.contains(&self.own).then_some(own);
+
+        let mut answering: Vec<_> = links().filter(|link| link.answers()).map(measure).chain(own_if_voter).collect();
+        answering.sort_unstable();
+        let of_fastest_quorum = answering.get(voters.len() / 2).copied().filter(|_| !voters.is_empty());
         #[cfg(test)]
-        let slowest = if Host::has_bug(Bug::WaitsForTheSlowest) { all.last() } else { slowest };
-        slowest.copied().unwrap_or(own)
+        let of_fastest_quorum = of_fastest_quorum.filter(|_| !Host::has_bug(Bug::WaitsForTheSlowest));
+        of_fastest_quorum.or_else(|| links().map(measure).chain(own_if_voter).max()).unwrap_or(own)
     }
 
     /// What a timeout for a quorum adds to its floor: three round trips and two syncs, of the fastest quorum with this
     /// replica.
     pub(crate) fn slack(&self) -> Duration {
-        self.of_quorum(Duration::ZERO, Peer::slack).max(2 * self.syncs().usual).min(MAX_TIMEOUT)
+        self.of_quorum(Duration::ZERO, LinkEstimate::slack).max(2 * self.syncs().usual).min(MAX_TIMEOUT)
     }
 
-    /// The slack for an exchange with one peer, which is at least [`Measurements::slack`]. A peer that no longer
-    /// answers adds nothing, because its disk may have been very slow just before its machine died.
+    /// The slack for an exchange that involves this peer and a quorum.
     pub(crate) fn slack_with(&self, id: NodeId) -> Duration {
-        let peer_slack = self.peers.lock().get(&id).filter(|peer| peer.answers()).map(Peer::slack);
-        peer_slack.unwrap_or_default().max(self.slack()).min(MAX_TIMEOUT)
+        self.slack_if_answering(id).max(self.slack())
+    }
+
+    /// The slack of the link to a peer. A silent peer gets none, so that nobody who can do without it waits long.
+    pub(crate) fn slack_if_answering(&self, id: NodeId) -> Duration {
+        let peers = self.peers.lock();
+        peers.get(&id).filter(|peer| peer.link.answers()).map_or(Duration::ZERO, |peer| peer.link.slack())
+    }
+
+    /// The slack of the link to a peer, whatever the other links do.
+    pub(crate) fn link_slack(&self, id: NodeId) -> Duration {
+        let slack = self.peers.lock().get(&id).map_or(Duration::ZERO, |peer| peer.link.slack());
+        // A machine whose disk is slow is often slow in other ways too.
+        slack.max(2 * self.syncs().usual).min(MAX_TIMEOUT)
+    }
+
+    /// A timeout of the link to a peer.
+    pub(crate) fn limit(&self, id: NodeId, wait: Wait) -> Duration {
+        wait.limit(if wait == Wait::Query { self.slack_if_answering(id) } else { self.link_slack(id) })
     }
 
     /// The age at which a sync of this replica is overdue. It follows the quorum, so that equally slow disks don't
     /// count as hung.
     pub(crate) fn sync_timeout(&self) -> Duration {
-        (3 * self.of_quorum(self.syncs().usual, |peer| peer.sync)).clamp(MIN_SYNC_TIMEOUT, MAX_SYNC_TIMEOUT)
+        let sync_if_answering = |link: &LinkEstimate| if link.answers() { link.sync } else { Duration::ZERO };
+        (3 * self.of_quorum(self.syncs().usual, sync_if_answering)).clamp(MIN_SYNC_TIMEOUT, MAX_SYNC_TIMEOUT)
     }
 
     /// How much longer this replica takes for a sync than the fastest other one that could lead.
@@ -256,41 +218,41 @@ impl Measurements {
         let own = self.syncs();
         let voters = self.voters.lock();
         let peers = self.peers.lock();
-        let rivals = peers.iter().filter(|(id, peer)| voters.contains(id) && !is_witness(**id) && peer.answers());
+        let rivals = peers.iter().filter(|(id, peer)| voters.contains(id) && !is_witness(**id) && peer.link.answers());
         // A stalled sync counts double. The lag then grows faster than the time waited for it, so this replica doesn't
         // campaign in the middle of a stall.
         let own = own.usual.max(2 * own.in_flight.saturating_sub(own.usual));
-        rivals.map(|(_, peer)| peer.sync).min().map_or(Duration::ZERO, |fastest| own.saturating_sub(fastest))
+        rivals.map(|(_, peer)| peer.link.sync).min().map_or(Duration::ZERO, |fastest| own.saturating_sub(fastest))
     }
 
     /// Leaves a peer out of all quorums until it answers again.
     pub(crate) fn mark_lost(&self, id: NodeId) {
-        self.peers.lock().entry(id).and_modify(|peer| peer.is_lost = true);
+        self.peers.lock().entry(id).and_modify(|peer| peer.link.is_lost = true);
     }
 
     /// Lets the measurements from before a pause, which ends at `at`, count until the next probes have had time for new ones.
     pub(crate) fn resume(&self, id: NodeId, at: Instant) {
-        self.peers.lock().entry(id).and_modify(|peer| peer.resumed = Some(at));
+        self.peers.lock().entry(id).and_modify(|peer| peer.link.resumed = Some(at));
     }
 
     /// On a witness that wakes or falls asleep, forgets the gaps and queues of earlier traffic, which would delay a
     /// failover. The expected gap allows one more heartbeat for the burst of messages that follows a wake.
     pub(crate) fn assume_idle_links(&self) {
         for peer in self.peers.lock().values_mut() {
-            peer.round_trip = Median(peer.shortest_round_trip().map(|round_trip| [round_trip; 3]));
-            peer.gap = Some((2 * self.floors.heartbeat + peer.round_trip.get(), Instant::now()));
+            peer.link.assume_idle();
+            peer.gap = Some((2 * self.floors.heartbeat + peer.link.round_trip(), Instant::now()));
             peer.heard = None;
         }
     }
 
     /// The recent round trip to a peer that has waited least in queues.
     pub(crate) fn shortest_round_trip(&self, id: NodeId) -> Option<Duration> {
-        self.peers.lock().get(&id)?.shortest_round_trip()
+        self.peers.lock().get(&id)?.link.shortest_round_trip()
     }
 
     /// The last known round trip to a peer, however old.
     pub(crate) fn round_trip(&self, id: NodeId) -> Duration {
-        self.peers.lock().get(&id).map_or(Duration::ZERO, |peer| peer.round_trip.get())
+        self.peers.lock().get(&id).map_or(Duration::ZERO, |peer| peer.link.round_trip())
     }
 
     /// The round trip to a peer that answers, if it is too long for a prompt failover. Timeouts can't show that, because
@@ -300,7 +262,7 @@ impl Measurements {
         if Host::has_bug(Bug::AcceptsSlowUplink) {
             return None;
         }
-        let round_trip = self.peers.lock().get(&id).filter(|peer| peer.answers())?.round_trip.get();
+        let round_trip = self.peers.lock().get(&id).filter(|peer| peer.link.answers())?.link.round_trip();
         (round_trip > MAX_PROMPT_ROUND_TRIP).then_some(round_trip)
     }
 
@@ -311,24 +273,12 @@ impl Measurements {
 
     /// Records an answered probe.
     pub(crate) fn probed(&self, id: NodeId, round_trip: Duration) {
-        let mut peers = self.peers.lock();
-        let peer = peers.entry(id).or_default();
-        let now = Instant::now();
-        peer.round_trip.add(round_trip);
-        peer.probed = Some(now);
-        peer.is_lost = false;
-        match peer.shortest.back_mut().filter(|(_, since)| now - *since < PROBE_INTERVAL / 2) {
-            Some((shortest, _)) => *shortest = round_trip.min(*shortest),
-            None => peer.shortest.push_back((round_trip, now)),
-        }
-        if peer.shortest.len() > RECENT_ROUND_TRIPS {
-            peer.shortest.pop_front();
-        }
+        self.peers.lock().entry(id).or_default().link.add_sample(round_trip);
     }
 
     /// Records the sync duration that a peer reports.
     pub(crate) fn reported(&self, id: NodeId, sync: Duration) {
-        self.peers.lock().entry(id).or_default().sync = sync.min(MAX_TIMEOUT);
+        self.peers.lock().entry(id).or_default().link.sync = sync.min(MAX_TIMEOUT);
     }
 
     /// Records an answered heartbeat.
@@ -351,7 +301,7 @@ impl Measurements {
     }
 
     pub(crate) fn probed_since(&self, since: Instant) -> BTreeSet<NodeId> {
-        self.select(|peer| peer.probed >= Some(since))
+        self.select(|peer| peer.link.probed >= Some(since))
     }
 
     pub(crate) fn acknowledged_since(&self, since: Instant) -> BTreeSet<NodeId> {
@@ -369,13 +319,13 @@ impl Measurements {
 
     pub(crate) fn report(&self) -> Timings {
         let timing = |peer: &Peer| PeerTiming {
-            round_trip: peer.round_trip.get(),
-            sync: peer.sync,
+            round_trip: peer.link.round_trip(),
+            sync: peer.link.sync,
             timeout: peer.timeout(&self.floors),
         };
         let sync = self.syncs().longest();
         let peers = self.peers.lock();
-        let known = peers.iter().filter(|(_, peer)| peer.probed.is_some());
+        let known = peers.iter().filter(|(_, peer)| peer.link.probed.is_some());
         Timings { sync, peers: known.map(|(id, peer)| (*id, timing(peer))).collect() }
     }
 }
@@ -385,6 +335,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use crate::model::link::PROBE_INTERVAL;
 
     const LEADER: LeaderId = LeaderId { term: 1, node_id: 7 };
 
@@ -439,6 +390,10 @@ mod tests {
         advance(millis(5_000)).await;
         measurements.probed(7, millis(1));
         assert_eq!(measurements.slack_with(8), millis(503), "only peers that answer count");
+
+        (0..2).for_each(|_| measurements.probed(8, millis(2_000)));
+        [7, 8].into_iter().for_each(|id| measurements.mark_lost(id));
+        assert_eq!(measurements.slack(), millis(6_000), "the slow link may be the last path to a quorum");
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,15 +36,14 @@ use super::skipped::index_after;
 use super::transport::{Dialed, PeerError};
 use crate::log::entry_size;
 use crate::model::identity::is_witness;
+use crate::model::link::Wait;
 use crate::model::types::{LogId, NodeId, TypeConfig, Vote, trace_of};
 use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// After this time without an answer or a receipt, an append is sent again on another stream.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// Replaces [`APPEND_TIMEOUT`] while the connection is open. The member's disk may be slow, and an earlier release sends
-/// no receipts.
+/// How long an append may go without an answer or a receipt while its connection is open. The member's disk may be slow,
+/// and an earlier release sends no receipts.
 const SLOW_APPEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a witness's link gets for entries that could be skipped.
 const SKIP_DELAY: Duration = Duration::from_millis(250);
@@ -103,7 +102,7 @@ async fn open_stream(
         None => (APPEND_STREAM, messages.boxed()),
     };
 
-    let stall_timeout = peer.bulk.adapt_timeout(APPEND_TIMEOUT);
+    let stall_timeout = peer.bulk.limit(Wait::Replication);
     let response = timeout(stall_timeout, peer.bulk.stream(path, body)).await.unwrap_or(Err(PeerError::Timeout));
     peer.note_space(&response);
     let answers = Answers {
@@ -266,7 +265,7 @@ impl Answers {
             }
             #[cfg(test)]
             if Host::has_bug(Bug::RestartsSlowTransfers)
-                && receipts_since.get_or_insert_with(Instant::now).elapsed() > APPEND_TIMEOUT
+                && receipts_since.get_or_insert_with(Instant::now).elapsed() > Duration::from_secs(3)
             {
                 return Err(PeerError::Timeout);
             }

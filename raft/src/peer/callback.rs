@@ -46,7 +46,6 @@ const MAX_UNDIALABLE: usize = 256;
 const MAX_OFFERS_PER_REPLICA: usize = 2;
 /// The tickets that an offer queues, and the callbacks that a replica opens at once.
 const MAX_TICKETS: usize = 4;
-const CALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after each callback, and before an interrupted offer is renewed.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -98,7 +97,6 @@ impl Drop for OfferGuard {
 /// The settings that all attempts to open one connection share.
 struct Target<'a> {
     address: &'a str,
-    ping_timeout: Duration,
     tls: Option<&'a PeerTls>,
     ended: Arc<Mutex<Option<OnClose>>>,
 }
@@ -136,25 +134,15 @@ impl Dialer {
     }
 
     /// Like [`Transport::connect`]. The caller must set a timeout.
-    pub(super) async fn connect(
-        &self,
-        address: &str,
-        ping_timeout: Duration,
-        ended: OnClose,
-    ) -> Result<Dialed, String> {
-        let target = Target { address, ping_timeout, tls: None, ended: Arc::new(Mutex::new(Some(ended))) };
-        self.open(&target, self.transport.connect(address, ping_timeout, target.on_close())).await
+    pub(super) async fn connect(&self, address: &str, ended: OnClose) -> Result<Dialed, String> {
+        let target = Target { address, tls: None, ended: Arc::new(Mutex::new(Some(ended))) };
+        self.open(&target, self.transport.connect(address, target.on_close())).await
     }
 
     /// Like [`Transport::connect_with`]. The caller must set a timeout.
-    pub(super) async fn connect_with(
-        &self,
-        address: &str,
-        ping_timeout: Duration,
-        tls: Option<&PeerTls>,
-    ) -> Result<Dialed, String> {
-        let target = Target { address, ping_timeout, tls, ended: Arc::default() };
-        self.open(&target, self.transport.connect_with(address, ping_timeout, tls)).await
+    pub(super) async fn connect_with(&self, address: &str, tls: Option<&PeerTls>) -> Result<Dialed, String> {
+        let target = Target { address, tls, ended: Arc::default() };
+        self.open(&target, self.transport.connect_with(address, tls)).await
     }
 
     /// Whether this is a witness that depends on callbacks from the address.
@@ -229,14 +217,14 @@ impl Dialer {
 
     /// Waits for an offer and asks for a callback. Starts over when the offer is superseded.
     async fn callback(&self, target: &Target<'_>) -> Result<Dialed, String> {
-        let Target { address, ping_timeout, tls, .. } = *target;
+        let Target { address, tls, .. } = *target;
         loop {
             let Some(offer) = self.newest_offer(address) else {
                 self.until_offer(address, |offer| offer.is_some()).await;
                 continue;
             };
             let ticket = host::rng().random();
-            let arrival = self.transport.await_callback(ticket, address, ping_timeout, tls, target.on_close());
+            let arrival = self.transport.await_callback(ticket, address, tls, target.on_close());
             if offer.try_send(ticket).is_err() {
                 self.outcomes.with_label_values(&["failed"]).inc();
                 return Err(format!("{address} doesn't take requests for a callback"));
@@ -327,8 +315,7 @@ async fn keep_offering(
 }
 
 async fn call_back(transport: &dyn Transport, address: &str, ticket: Ticket, outcomes: &IntCounterVec) {
-    let called = timeout(CALLBACK_TIMEOUT, transport.call_back(address, ticket)).await;
-    let called = called.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
+    let called = transport.call_back(address, ticket).await;
     count(outcomes, called.is_ok());
     if let Err(error) = called {
         // The witness logs a warning, and reports the broken link.

@@ -15,8 +15,10 @@ use parking_lot::Mutex;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-/// How long TCP may take to connect. It needs one round trip, and repeats a lost packet after a second.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::model::link::DIAL_TIMEOUT;
+
+/// When another socket joins those that have no answer yet. TCP's own retries become too rare to notice a peer's return.
+const REDIAL_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for a name server before its last answer is used, and for one IP address before the next is tried.
 const FALLBACK_DELAY: Duration = Duration::from_millis(200);
 const MAX_NAMES: usize = 256;
@@ -29,15 +31,25 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) async fn connect(&self, address: &str) -> Result<TcpStream, String> {
         let connect = async {
-            if let Ok(literal) = address.parse::<SocketAddr>() {
-                return TcpStream::connect(literal).await;
+            let mut attempts = FuturesUnordered::new();
+            loop {
+                attempts.push(self.connect_once(address));
+                if let Ok(Some(socket)) = timeout(REDIAL_DELAY, attempts.next()).await {
+                    return socket;
+                }
             }
-            let name = address.to_owned();
-            let found = self.resolve(address, async move { Ok(lookup_host(name).await?.collect()) }).await?;
-            first_success(Vec::from_iter(found.into_iter().map(TcpStream::connect))).await
         };
-        let socket = timeout(CONNECT_TIMEOUT, connect).await;
+        let socket = timeout(DIAL_TIMEOUT, connect).await;
         socket.map_err(|_| format!("timed out connecting to {address}"))?.map_err(|error| format!("{address}: {error}"))
+    }
+
+    async fn connect_once(&self, address: &str) -> io::Result<TcpStream> {
+        if let Ok(literal) = address.parse::<SocketAddr>() {
+            return TcpStream::connect(literal).await;
+        }
+        let name = address.to_owned();
+        let found = self.resolve(address, async move { Ok(lookup_host(name).await?.collect()) }).await?;
+        first_success(Vec::from_iter(found.into_iter().map(TcpStream::connect))).await
     }
 
     /// The result of `lookup`, or the last answer if that fails or is late. A late answer serves the next attempt.

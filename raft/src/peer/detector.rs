@@ -22,7 +22,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::promise::Promise;
-use crate::model::timing::{MAX_TIMEOUT, Measurements};
+use crate::model::link::MAX_TIMEOUT;
+use crate::model::timing::Measurements;
 use crate::model::types::{LeaderId, NodeId};
 use crate::runtime::watch;
 

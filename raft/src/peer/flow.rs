@@ -24,15 +24,17 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 use super::message::{Frames, frame};
-use super::transport::{Body, PeerError};
+use super::transport::{Body, PeerError, transfer_time};
+use crate::model::identity::is_witness;
+use crate::model::types::NodeId;
 
 /// A quarter of a second on the slowest supported link, 64 kbit/s.
 const MIN_WINDOW_BYTES: usize = 2 << 10;
 /// The initial window to a witness. What is in transit can't be skipped any more, and delays a failover.
-pub(super) const WITNESS_WINDOW_BYTES: usize = 4 << 10;
+const WITNESS_WINDOW_BYTES: usize = 4 << 10;
 /// About as much as a new TCP connection sends in its first round trip.
-pub(super) const INITIAL_WINDOW_BYTES: usize = 16 << 10;
-/// The most that the slowest link delivers well within a ping timeout. A link may be throttled at any time, so a larger
+const INITIAL_WINDOW_BYTES: usize = 16 << 10;
+/// The most that the slowest link delivers before a probe behind it times out. A link may be throttled at any time, so a larger
 /// window is kept only while it is used.
 pub(super) const SAFE_WINDOW_BYTES: usize = 64 << 10;
 const MAX_WINDOW_BYTES: usize = 4 << 20;
@@ -42,12 +44,19 @@ const SEGMENTS_PER_WINDOW: usize = 4;
 const MIN_SEGMENT_BYTES: usize = 1 << 10;
 /// How often the sender lets its queue drain, to measure the round trip without it.
 const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
-/// The queueing delay at which the window stops growing. Heartbeats wait in the same queue.
+/// The queueing delay at which the window stops growing. Heartbeats wait in the same queue. Half a round trip is allowed
+/// too, because a download varies the delay by that much, and would otherwise leave the window at its minimum.
 const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(200);
 /// The longest stall during which a transfer still counts as making progress.
 const MAX_STALL: Duration = Duration::from_secs(15);
 /// A receiver stops reading while this many receipts are unsent.
 const MAX_UNSENT_RECEIPTS: usize = 16;
+
+/// The window of a new stream. A witness gets the usual one only if another round trip would cost more than sending it.
+pub(super) fn initial_window_bytes(peer: NodeId, round_trip: Duration) -> usize {
+    let starts_small = is_witness(peer) && round_trip < transfer_time(INITIAL_WINDOW_BYTES);
+    if starts_small { WITNESS_WINDOW_BYTES } else { INITIAL_WINDOW_BYTES }
+}
 
 /// Decides how much may be sent. With each round trip, the window doubles if there is no queue, grows less near
 /// [`TARGET_QUEUE_DELAY`], and halves beyond it.
@@ -126,10 +135,11 @@ impl Window {
         let delay = now - segment.last_sent;
         self.round_trip = self.round_trip.min(delay);
 
-        let target = self.round_trip + TARGET_QUEUE_DELAY;
+        let queue_delay = TARGET_QUEUE_DELAY.max(self.round_trip / 2);
+        let target = self.round_trip + queue_delay;
         // Counted from the first byte, because a trickle says nothing about the link's rate.
         if let Some(headroom) = target.checked_sub(now - segment.first_sent) {
-            let growth = segment.bytes as f64 * headroom.div_duration_f64(TARGET_QUEUE_DELAY);
+            let growth = segment.bytes as f64 * headroom.div_duration_f64(queue_delay);
             self.size = (self.size + growth as usize).min(MAX_WINDOW_BYTES);
             self.last_grown = now;
         } else if delay > target {

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -46,6 +47,8 @@ pub(super) struct Gate<S> {
     stream: S,
     isolation: Isolation,
     caller: CallerCell,
+    /// The bytes that were read.
+    received: Arc<AtomicU64>,
     /// `None` for an outgoing connection, and once the caller is accepted.
     ration: Option<Ration>,
     read_timer: Option<Pin<Box<Sleep>>>,
@@ -62,7 +65,15 @@ struct Ration {
 impl<S> Gate<S> {
     /// For a connection that this replica has opened.
     pub(super) fn new(stream: S, isolation: Isolation) -> Gate<S> {
-        Gate { stream, isolation, caller: CallerCell::default(), ration: None, read_timer: None, write_timer: None }
+        Gate {
+            stream,
+            isolation,
+            caller: CallerCell::default(),
+            received: Arc::default(),
+            ration: None,
+            read_timer: None,
+            write_timer: None,
+        }
     }
 
     /// For a connection that `caller` has opened.
@@ -73,6 +84,10 @@ impl<S> Gate<S> {
 
     pub(super) fn socket(&self) -> &S {
         &self.stream
+    }
+
+    pub(super) fn received(&self) -> Arc<AtomicU64> {
+        self.received.clone()
     }
 
     /// When the caller gets its next ration, if it has used up this one.
@@ -101,6 +116,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gate<S> {
         ready!(poll_wait_until(&mut self.read_timer, until, context));
         ready!(Pin::new(&mut self.stream).poll_read(context, bytes))?;
         let read = bytes.filled().len() - before;
+        self.received.fetch_add(read as u64, Ordering::Relaxed);
         if let Some(caller) = self.caller.get() {
             caller.note_arrival(read);
         }

@@ -12,24 +12,17 @@ use tokio::time::Instant;
 use super::message::Report;
 use crate::model::health::{Condition, Conditions, DiskFault, LinkFault};
 use crate::model::identity::is_witness;
-use crate::model::timing::{Measurements, PROBE_INTERVAL};
+use crate::model::link::{RETRANSMISSION_TIME, STEP, Wait};
+use crate::model::timing::Measurements;
 use crate::model::types::NodeId;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-
-/// How long a probe may go unanswered on a fast link before the link counts as faulty, indexed by [`Lane`]. The bulk
-/// lane needs less, because its time counts only while the peer answers on the control lane.
-const LINK_TIMEOUTS: [Duration; 2] = [Duration::from_millis(1250), Duration::from_millis(750)];
-/// How long a peer's condition counts after its last message, on a fast link.
-const CONDITION_LIFETIME: Duration = PROBE_INTERVAL.saturating_mul(3);
 
 /// A link is unstable after this many failures, each within [`RELAPSE_TIME`] of the one before, and stays so for that time.
 /// With heavy loss, it would otherwise look healthy half of the time. The two lanes of one outage may end separately.
 const UNSTABLE_AFTER: u32 = 3;
 const RELAPSE_TIME: Duration = Duration::from_secs(10);
 
-/// TCP repeats a lost packet after 200 ms at the earliest.
-pub(super) const RETRANSMISSION_TIME: Duration = Duration::from_millis(190);
 /// A link is also unstable if this many of the last [`LOSS_WINDOW`] probes were delayed by a retransmission, compared
 /// with the probe before. A packet loss of 20% in each direction gives 11 on average, and one of 2% fewer than 2. A
 /// link that has merely become slow gives one.
@@ -169,8 +162,16 @@ impl Health {
         self.with_peer(id, |peer| peer.unanswered[lane as usize] += time);
     }
 
-    pub(super) fn unanswered(&self, id: NodeId, lane: Lane) -> Duration {
-        self.with_peer(id, |peer| peer.unanswered[lane as usize])
+    pub(super) fn is_unreachable(&self, id: NodeId) -> bool {
+        self.state.lock().peers.get(&id).is_some_and(|peer| self.is_overdue(id, peer, Lane::Control))
+    }
+
+    /// Whether the lane's probe has been unanswered for so long that the link counts as faulty.
+    fn is_overdue(&self, id: NodeId, peer: &PeerHealth, lane: Lane) -> bool {
+        let wait = if lane == Lane::Control { Wait::ControlSilence } else { Wait::BulkSilence };
+        let unanswered = peer.unanswered[lane as usize];
+        // The limit is rounded to whole steps.
+        !unanswered.is_zero() && unanswered + STEP / 2 >= self.measurements.limit(id, wait)
     }
 
     pub(super) fn answered(&self, id: NodeId, lane: Lane) {
@@ -282,12 +283,7 @@ impl Health {
         let is_hung = syncs.longest() > measurements.sync_timeout();
         let state = &mut *self.state.lock();
         let link_fault = |(id, peer): (&NodeId, &mut PeerHealth)| {
-            let is_overdue = |lane: Lane| {
-                let excess = peer.unanswered[lane as usize].checked_sub(LINK_TIMEOUTS[lane as usize]);
-                // Unanswered time grows in steps of one heartbeat. A slack below that must not add a whole step.
-                excess.is_some_and(|excess| excess + measurements.floors.heartbeat >= measurements.slack_with(*id))
-            };
-            let fault = match [Lane::Control, Lane::Bulk].map(is_overdue) {
+            let fault = match [Lane::Control, Lane::Bulk].map(|lane| self.is_overdue(*id, peer, lane)) {
                 [true, _] => Some(LinkFault::Unreachable),
                 [false, true] => Some(LinkFault::LosesLarge),
                 _ => state.stalled.contains(id).then_some(LinkFault::TakesNoEntries),
@@ -310,12 +306,12 @@ impl Health {
             let (condition, at) = peer.condition.as_ref()?;
             // A sleeping witness observes no links. Its disk's condition counts until a keepalive fails.
             if peer.is_paused && is_witness(*id) {
-                let answers = peer.unanswered[Lane::Control as usize] < LINK_TIMEOUTS[Lane::Control as usize];
+                let answers = !self.is_overdue(*id, peer, Lane::Control);
                 return answers
                     .then(|| (*id, Condition { disk: condition.disk, sync: condition.sync, ..Condition::default() }));
             }
             let at = peer.unchanged_until.map_or(*at, |until| until.max(*at));
-            (at.elapsed() < CONDITION_LIFETIME + self.measurements.slack_with(*id)).then(|| (*id, condition.clone()))
+            (at.elapsed() < self.measurements.limit(*id, Wait::Condition)).then(|| (*id, condition.clone()))
         };
         Conditions(self.state.lock().peers.iter().filter_map(recent).chain([(self.own, own)]).collect())
     }

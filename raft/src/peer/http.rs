@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -32,8 +33,7 @@ use super::coalesce::Coalesced;
 use super::connector::Connector;
 use super::gate::{CallerCell, Gate, Isolation};
 use super::group::Group;
-use super::message::{CALLBACKS, KEYS};
-use super::pings::PingTimer;
+use super::message::KEYS;
 use super::slots::{Slot, Slots};
 use super::tickets::{self, Tickets};
 use super::transport::{
@@ -41,14 +41,11 @@ use super::transport::{
 };
 use super::{tcp, tls};
 use crate::model::config::{Config, StartError};
+use crate::model::link::GIVE_UP_TIME;
 use crate::runtime::metrics::Metrics;
 
-/// How often a peer that owes an answer is pinged on a witness's link, where a NAT may drop connections at any time.
-const WITNESS_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How many callbacks may wait for the listener's loop. Further ones fail, and are counted as failed.
 const CALLBACK_BACKLOG: usize = 8;
-/// How long a TLS handshake may take. It needs two round trips.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Continues the trace of a proposal at the leader. Earlier releases ignore it.
 const TRACE_HEADER: &str = "traceparent";
 /// The HTTP/2 flow control window of a stream. A connection gets twice as much.
@@ -201,7 +198,6 @@ impl Http {
         &self,
         socket: impl Future<Output = Result<TcpStream, String>>,
         address: &str,
-        ping_timeout: Duration,
         tls_override: Option<&PeerTls>,
         ended: OnClose,
     ) -> Result<Dialed, String> {
@@ -217,6 +213,7 @@ impl Http {
         let socket = socket.await?;
         socket.set_nodelay(true).map_err(with_address)?;
         let socket = Gate::new(socket, self.isolation.clone());
+        let received = socket.received();
         let name = tls::server_name().map_err(|error| error.to_string())?;
         let generation = credentials.borrow().tls.generation();
         let client = match tls_override {
@@ -232,45 +229,31 @@ impl Http {
 
         let group = Group::new();
         let stream = Coalesced::new(stream);
-        let pings = (self.own.is_witness || subject.is_witness).then(PingTimer::default);
-        let mut builder = hyper::client::conn::http2::Builder::new(group.clone());
-        match &pings {
-            Some(pings) => builder.timer(pings.clone()).keep_alive_interval(WITNESS_PING_INTERVAL),
-            // Long enough that the answers in an idle cluster make pings unnecessary.
-            None => builder.timer(TokioTimer::new()).keep_alive_interval(ping_timeout * 3 / 4),
-        };
-        let (sender, connection) = builder
+        let (sender, connection) = hyper::client::conn::http2::Builder::new(group.clone())
+            .timer(TokioTimer::new())
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES)
-            .keep_alive_timeout(ping_timeout)
+            // Longer than the interval of a sleeping witness's keepalives, so that its metered link carries no pings.
+            .keep_alive_interval(GIVE_UP_TIME)
+            .keep_alive_timeout(GIVE_UP_TIME)
             .handshake(TokioIo::new(stream.clone()))
             .await
             .map_err(|error| format!("{address}: {error}"))?;
         let task =
             tokio::spawn(async move { ended(peer.run_while_trusted(group.run(connection, stream)).await.err()) })
                 .abort_handle();
-        Ok(Dialed { address: address.to_owned(), subject, connection: Arc::new(Outgoing { sender, task, pings }) })
+        Ok(Dialed { address: address.to_owned(), subject, connection: Arc::new(Outgoing { sender, task, received }) })
     }
 }
 
 impl Transport for Http {
-    fn connect<'a>(
-        &'a self,
-        address: &'a str,
-        ping_timeout: Duration,
-        ended: OnClose,
-    ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.on_runtime(self.dial(self.connector.connect(address), address, ping_timeout, None, ended))
+    fn connect<'a>(&'a self, address: &'a str, ended: OnClose) -> BoxFuture<'a, Result<Dialed, String>> {
+        self.on_runtime(self.dial(self.connector.connect(address), address, None, ended))
     }
 
-    fn connect_with<'a>(
-        &'a self,
-        address: &'a str,
-        ping_timeout: Duration,
-        tls: Option<&'a PeerTls>,
-    ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.on_runtime(self.dial(self.connector.connect(address), address, ping_timeout, tls, Box::new(drop)))
+    fn connect_with<'a>(&'a self, address: &'a str, tls: Option<&'a PeerTls>) -> BoxFuture<'a, Result<Dialed, String>> {
+        self.on_runtime(self.dial(self.connector.connect(address), address, tls, Box::new(drop)))
     }
 
     fn call_back<'a>(&'a self, address: &'a str, ticket: Ticket) -> BoxFuture<'a, Result<(), String>> {
@@ -288,12 +271,11 @@ impl Transport for Http {
         &'a self,
         ticket: Ticket,
         address: &'a str,
-        ping_timeout: Duration,
         tls: Option<&'a PeerTls>,
         ended: OnClose,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
         let socket = self.tickets.issue(ticket).map(|socket| socket.map_err(|error| error.to_string()));
-        self.on_runtime(self.dial(socket, address, ping_timeout, tls, ended))
+        self.on_runtime(self.dial(socket, address, tls, ended))
     }
 
     fn renew(&self, tls: &PeerTls) -> Result<bool, StartError> {
@@ -321,13 +303,16 @@ impl Transport for Http {
 struct Outgoing {
     sender: SendRequest<Body>,
     task: AbortHandle,
-    /// Set if either end is a witness.
-    pings: Option<PingTimer>,
+    received: Arc<AtomicU64>,
 }
 
 impl Connection for Outgoing {
     fn is_closed(&self) -> bool {
         self.sender.is_closed()
+    }
+
+    fn received(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
     }
 
     fn abort(&self) {
@@ -343,12 +328,6 @@ impl Connection for Outgoing {
         let mut sender = self.sender.clone();
         let unreachable = |error: &dyn ToString| PeerError::Unreachable(error.to_string());
         async move {
-            let open = self.pings.as_ref().filter(|_| path != CALLBACKS).map(PingTimer::begin_request);
-            let read_error = move |error: hyper::Error| {
-                // The response body owns this closure, so the request stays open until that is dropped.
-                let _open = &open;
-                io::Error::other(error)
-            };
             sender.ready().await.map_err(|error| unreachable(&error))?;
             let mut request = Request::post(path);
             if let Some(trace) = trace {
@@ -356,7 +335,7 @@ impl Connection for Outgoing {
             }
             let request = request.body(body).map_err(|error| unreachable(&error))?;
             match sender.try_send_request(request).await {
-                Ok(response) => Ok(response.map(|body| body.map_err(read_error).boxed_unsync())),
+                Ok(response) => Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync())),
                 // hyper returns the request only if it was never sent.
                 Err(error) if error.message().is_some() => Err(unreachable(error.error())),
                 Err(error) => Err(PeerError::Lost(error.into_error().to_string())),
@@ -415,7 +394,7 @@ impl HandshakeTurns {
 }
 
 async fn serve_connection(inbound: Inbound, server: &Server, slot: &Slot) -> Result<(), String> {
-    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+    let deadline = Instant::now() + GIVE_UP_TIME;
     let Inbound { mut socket, is_callback, .. } = inbound;
     if let Some(tickets) = &server.tickets {
         let left = timeout_at(deadline, tickets.divert(socket)).await.map_err(|error| error.to_string())?;

@@ -11,11 +11,11 @@ use kontiki_raft_types::member::PeerTls;
 use kontiki_storage::codec;
 use tokio::time::timeout;
 
-use super::link::CONNECT_TIMEOUT;
 use super::message::{KEYS, REPORT, WHO};
 use super::peers::Peers;
 use super::transport::{MAX_MESSAGE_BYTES, PeerError, collect, full};
 use crate::model::identity::is_witness;
+use crate::model::link::Wait;
 use crate::model::types::NodeId;
 
 const MAX_REPORT_BYTES: usize = 256 << 10;
@@ -71,7 +71,8 @@ impl Peers {
             })?;
             Ok(Limited::new(body, MAX_REPORT_BYTES).collect().await.map_err(|error| failed(&error))?.to_bytes())
         };
-        timeout(peer.bulk.adapt_timeout(within), ask).await.unwrap_or_else(|_| Err(failed(&PeerError::Timeout)))
+        let within = within + self.local().measurements.slack_if_answering(id);
+        timeout(within, ask).await.unwrap_or_else(|_| Err(failed(&PeerError::Timeout)))
     }
 
     /// Passes a request to this member's key service.
@@ -89,7 +90,8 @@ impl Peers {
             let body = peer.bulk.stream(KEYS, stream::iter([Ok(request)])).await.map_err(|error| error.to_string())?;
             Ok(Limited::new(body, MAX_MESSAGE_BYTES).collect().await.map_err(|error| error.to_string())?.to_bytes())
         };
-        timeout(peer.bulk.adapt_timeout(within), ask).await.unwrap_or_else(|_| Err(PeerError::Timeout.to_string()))
+        let within = within + self.local().measurements.slack_if_answering(id);
+        timeout(within, ask).await.unwrap_or_else(|_| Err(PeerError::Timeout.to_string()))
     }
 
     /// Opens a connection to a member and closes it again. `tls` takes the place of the certificates in use.
@@ -97,9 +99,9 @@ impl Peers {
         let local = self.local();
         let peer = self.get(id).ok_or("it is not a member")?;
         let address = peer.control.address();
-        let within = peer.control.adapt_timeout(CONNECT_TIMEOUT);
+        let within = peer.control.limit(Wait::Request);
         let connect = async {
-            let dialed = local.dialer.connect_with(&address, within, tls).await?;
+            let dialed = local.dialer.connect_with(&address, tls).await?;
             // With TLS 1.3, only an answer shows that the peer has accepted the certificate.
             let answer = async { collect(dialed.connection.send(WHO, None, full(Vec::new())).await?).await }.await;
             dialed.connection.abort();

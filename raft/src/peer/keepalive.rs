@@ -1,6 +1,5 @@
 //! Both ends of the requests that concern a sleeping witness (`model::sleep`).
 
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -11,21 +10,16 @@ use tokio::time::{Instant, timeout};
 use super::health::Lane;
 use super::message::{CHECK, KEEPALIVE, Probe, READINESS, Report, WAKE, WHO};
 use super::peers::{Peer, Peers};
+use super::probes::PADDING_BYTES;
 use super::sleep::Keepalive;
 use super::transport::PeerError;
-use crate::model::health::{DiskFault, Fault, LinkFault};
+use crate::model::health::Fault;
+use crate::model::link::{GIVE_UP_TIME, MAX_TIMEOUT, Wait};
 use crate::model::sleep::{Mode, WitnessReadiness};
-use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::NodeId;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// How long a keepalive or a check may take, on a fast link. A mobile modem may first have to leave its idle state.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the witness waits for a replica's answer during a check before it replaces its connections.
-const CALLBACK_PATIENCE: Duration = Duration::from_secs(1);
-/// Fills a whole Ethernet packet. Keepalives are small, and would hide a wrong MTU.
-const PADDING_BYTES: usize = 1500;
 /// A failover takes about four times as long as a transfer of this many bytes and its answer.
 const SPEED_TEST_BYTES: usize = SPEED_TEST_PACKETS as usize * PADDING_BYTES;
 const SPEED_TEST_PACKETS: u32 = 3;
@@ -55,58 +49,74 @@ impl Peers {
         self.level_of(id).is_some_and(|known| known < level::SKIPS)
     }
 
-    /// Tells the witness this replica's mode, and returns whether it has the sleep option. Both connections are replaced
-    /// if the answer is late by `patience`.
-    pub(crate) async fn send_keepalive(&self, id: NodeId, patience: Option<Duration>) -> Result<bool, String> {
+    /// Tells the witness this replica's mode, and returns the round trip. Updates whether it has the sleep option.
+    pub(crate) async fn send_keepalive(&self, id: NodeId, patience: Wait) -> Result<Duration, String> {
         let local = self.local();
         let peer = self.get(id).ok_or("the witness is not a member")?;
-        let round_trip = local.measurements.round_trip(id);
         let ask = || async {
-            peer.control.open().await;
-            let began = Instant::now();
             let keepalive = local.sleep.next_keepalive(local.process, local.measurements.shortest_round_trip(id));
-            let answer: KeepaliveAnswer =
-                peer.control.request(KEEPALIVE, &keepalive, ANSWER_TIMEOUT + 2 * round_trip).await?;
-            local.measurements.probed(id, began.elapsed());
-            Ok::<_, PeerError>(answer)
+            // During a failover, even a very late answer is needed as a sample of the round trip.
+            let within = if local.sleep.pauses(id) { peer.control.limit(Wait::Request) } else { MAX_TIMEOUT };
+            peer.control.request::<_, KeepaliveAnswer>(KEEPALIVE, &keepalive, within).await
         };
-        let answer = match patience {
-            Some(patience) => ask_or_reconnect(&peer, Lane::Control, patience + 2 * round_trip, ask).await,
-            None => ask().await,
-        };
-        let answer = answer.map_err(|error| {
+        let (answer, round_trip) = self.time_answer(&peer, Lane::Control, patience, ask).await.map_err(|error| {
             // No probes count the silence during sleep.
             if local.sleep.pauses(id) {
-                local.health.waited(id, Lane::Control, MAX_TIMEOUT);
+                local.health.waited(id, Lane::Control, GIVE_UP_TIME);
             }
             format!("{} doesn't answer: {error}", self.name_of(id))
         })?;
 
+        local.measurements.probed(id, round_trip);
         local.health.answered(id, Lane::Control);
-        let has_option = answer.is_some();
-        local.sleep.set_sleeper(has_option.then_some(id));
+        local.sleep.set_sleeper(answer.is_some().then_some(id));
         if let Some((probe, report)) = answer {
             local.note_probe(id, probe);
             local.health.note_report(id, report);
         }
-        Ok(has_option)
+        Ok(round_trip)
     }
 
-    /// Fails if the witness has reported a disk fault, or if the connection for entries doesn't work.
-    pub(crate) async fn check_takes_entries(&self, id: NodeId, patience: Option<Duration>) -> Result<(), String> {
+    /// Fails if the witness has reported a disk fault, or if the connection for entries doesn't work. While the witness
+    /// sleeps, returns the round trip on that connection.
+    pub(crate) async fn check_takes_entries(&self, id: NodeId, patience: Wait) -> Result<Option<Duration>, String> {
         let conditions = self.local().health.conditions();
-        let describe = |fault: DiskFault| conditions.describe(id, Fault::Disk(fault), |id| self.name_of(id)).text;
-        conditions.disk(id).map(describe).map_or(Ok(()), Err)?;
+        if let Some(fault) = conditions.disk(id) {
+            return Err(conditions.describe(id, Fault::Disk(fault), |id| self.name_of(id)).text);
+        }
 
         let peer = self.get(id).ok_or("the witness is not a member")?;
-        let round_trip = self.local().measurements.round_trip(id);
-        let ask = || peer.bulk.call(WHO, Vec::new(), Instant::now() + ANSWER_TIMEOUT + 6 * round_trip);
+        let ask = || peer.bulk.call(WHO, Vec::new(), Instant::now() + peer.bulk.limit(Wait::Request));
         // While the witness is awake, probes test this lane, and entries may be queued on it.
-        let result = match patience.filter(|_| self.local().sleep.pauses(id)) {
-            Some(patience) => ask_or_reconnect(&peer, Lane::Bulk, patience + 2 * round_trip, ask).await.map(drop),
-            None => peer.bulk.connection().await.map(drop),
+        let round_trip = if self.local().sleep.pauses(id) {
+            self.time_answer(&peer, Lane::Bulk, patience, ask).await.map(|(_, round_trip)| Some(round_trip))
+        } else {
+            peer.bulk.connection().await.map(|_| None)
         };
-        result.map_err(|error| format!("can't connect to {}: {error}", self.name_of(id)))
+        round_trip.map_err(|error| format!("can't connect to {}: {error}", self.name_of(id)))
+    }
+
+    /// Sends a request, and returns the answer with its round trip. If the connection is replaced, the request is repeated.
+    async fn time_answer<A, F: Future<Output = Result<A, PeerError>>>(
+        &self,
+        peer: &Peer,
+        lane: Lane,
+        patience: Wait,
+        ask: impl Fn() -> F,
+    ) -> Result<(A, Duration), PeerError> {
+        let link = peer.link(lane);
+        let ask_once = || async {
+            link.open().await;
+            let began = Instant::now();
+            Ok((ask().await?, began.elapsed()))
+        };
+        // While the witness is awake, probes replace silent connections.
+        let first = if self.local().sleep.pauses(link.id) {
+            self.replacing_if_silent(link.id, lane, patience, ask_once()).await
+        } else {
+            ask_once().await
+        };
+        if let Err(PeerError::Lost(_)) = first { ask_once().await } else { first }
     }
 
     /// Tests that full-size packets get through in both directions, that the witness can call this replica and fsync
@@ -115,7 +125,7 @@ impl Peers {
         let peer = self.get(id).ok_or("the witness is not a member")?;
         let name = self.name_of(id);
         let padding = vec![0u8; PADDING_BYTES];
-        match peer.bulk.request(CHECK, &padding, peer.bulk.adapt_timeout(ANSWER_TIMEOUT)).await {
+        match peer.bulk.request(CHECK, &padding, peer.bulk.limit(Wait::Request)).await {
             Ok(CheckAnswer { can_call_back: false, .. }) => {
                 Err(format!("{name} can't call {}", self.local().hello.name))
             }
@@ -159,16 +169,20 @@ impl Peers {
     /// Asks a replica to wake the witness. Without an answer, the usual timeouts apply.
     pub(crate) async fn ask_to_wake(&self, id: NodeId) {
         if let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) {
-            drop(peer.control.request::<_, ()>(WAKE, &(), peer.control.adapt_timeout(ANSWER_TIMEOUT)).await);
+            drop(peer.control.request::<_, ()>(WAKE, &(), peer.control.limit(Wait::Request)).await);
         }
     }
 
-    /// What the other replicas that answer know of the witness, by name. With `contact`, they rehearse first.
-    pub(crate) async fn witness_readiness(&self, contact: bool, within: Duration) -> Vec<(String, WitnessReadiness)> {
+    /// What the other replicas that answer know of the witness, by name. With `contact`, they rehearse first,
+    /// which may take `contact_time`.
+    pub(crate) async fn witness_readiness(
+        &self,
+        contact: bool,
+        contact_time: Duration,
+    ) -> Vec<(String, WitnessReadiness)> {
         let ask = |id| async move {
-            let answers = self.local().health.own_condition().links.get(&id) != Some(&LinkFault::Unreachable);
-            let peer = self.get(id).filter(|peer| answers && peer.control.is_open() && !self.predates_sleep(id))?;
-            let within = peer.control.adapt_timeout(within);
+            let peer = self.get(id).filter(|_| self.is_connected(id) && !self.predates_sleep(id))?;
+            let within = contact_time + peer.control.limit(Wait::Query);
             let readiness: Option<WitnessReadiness> = peer.control.request(READINESS, &contact, within).await.ok()?;
             Some((self.name_of(id), readiness?))
         };
@@ -207,16 +221,14 @@ impl Peers {
         CheckAnswer { can_call_back, can_fsync, padding: vec![0; PADDING_BYTES] }
     }
 
-    /// On the witness, probes a replica, and replaces the connections to it if it doesn't answer.
+    /// On the witness, probes a replica, and replaces the connection to it if it doesn't answer.
     pub(crate) async fn test_callback(&self, replica: NodeId) -> bool {
         let Some(peer) = self.get(replica) else { return false };
         let probe = || async {
-            peer.control.open().await;
-            if self.probe(replica, None).await { Ok(()) } else { Err(PeerError::Timeout) }
+            if self.probe(replica, None).await { Ok(()) } else { Err(PeerError::Lost("no answer".into())) }
         };
-        let patience = CALLBACK_PATIENCE + 2 * self.local().measurements.round_trip(replica);
-        let answer = ask_or_reconnect(&peer, Lane::Control, patience, probe);
-        matches!(timeout(patience + ANSWER_TIMEOUT / 2, answer).await, Ok(Ok(())))
+        let answer = self.time_answer(&peer, Lane::Control, Wait::Replacement, probe);
+        matches!(timeout(peer.control.limit(Wait::Callback), answer).await, Ok(Ok(_)))
     }
 
     /// Whether the log is fsynced in time. Catching up doesn't show that, because the witness may skip all entries.
@@ -228,33 +240,4 @@ impl Peers {
         let local = self.local();
         matches!(timeout(local.measurements.sync_timeout(), local.retention.sync()).await, Ok(Ok(())))
     }
-}
-
-/// Sends a request over an idle connection, and repeats it over a new one if it has no answer after `patience`. A NAT
-/// drops its mappings without telling either end.
-async fn ask_or_reconnect<A, F>(
-    peer: &Peer,
-    lane: Lane,
-    patience: Duration,
-    ask: impl Fn() -> F,
-) -> Result<A, PeerError>
-where
-    F: Future<Output = Result<A, PeerError>>,
-{
-    let link = peer.link(lane);
-    // Whatever has cut the control lane has probably cut the bulk lane too.
-    let replace_bulk = async { lane == Lane::Control && peer.replace(Lane::Bulk).await };
-    if link.is_open() {
-        let mut first = pin!(ask());
-        match timeout(patience, &mut first).await {
-            Ok(Err(PeerError::Lost(_))) => drop(tokio::join!(link.open(), replace_bulk)),
-            Ok(answer) => return answer,
-            Err(_) => tokio::select! {
-                biased;
-                Ok(answer) = first => return Ok(answer),
-                _ = async { tokio::join!(peer.replace(lane), replace_bulk) } => {}
-            },
-        }
-    }
-    ask().await
 }

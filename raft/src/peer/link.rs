@@ -26,15 +26,10 @@ use super::redial::RedialPace;
 use super::steady::Disturbance;
 use super::transport::{Body, Connection, Dialed, HANDSHAKE_FAILED, OnClose, PeerError, collect, full};
 use crate::model::identity::is_witness;
+use crate::model::link::{GIVE_UP_TIME, Wait};
 use crate::model::types::{Member, NodeId};
 use crate::runtime::host;
 
-/// How long a peer may take to answer a ping before the connection is closed.
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The ping timeout on the bulk lane, where a ping may wait behind megabytes.
-const BULK_PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a connection and its meeting may take. The first one takes four round trips, whose length is unknown yet.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -158,26 +153,23 @@ impl Link {
             }
             return self.open().await;
         };
-        if let Ok(Err(MeetingError::Refused(_))) =
-            timeout(self.adapt_timeout(CONNECT_TIMEOUT), self.local.meet(&dialed)).await
-        {
+        if let Ok(Err(MeetingError::Refused(_))) = timeout(self.limit(Wait::Request), self.local.meet(&dialed)).await {
             self.close();
         }
     }
 
-    /// Replaces the connection, if a new one can be opened. Returns whether it could.
-    pub(super) async fn replace(&self) -> bool {
-        let old = self.current();
-        let address = self.address();
-        let Some(old) = old else { return false };
-        let Ok(Ok((new, _))) = timeout(self.adapt_timeout(CONNECT_TIMEOUT), self.connect(&address, false)).await else {
-            return false;
-        };
+    /// Opens another connection, and switches to it if the old one `is_still_silent` by then. Returns whether it has.
+    pub(super) async fn replace(&self, is_still_silent: impl Fn() -> bool) -> bool {
+        let Some(old) = self.current() else { return false };
+        let Ok(Ok((new, _))) = timeout(GIVE_UP_TIME, self.connect(&self.address(), false)).await else { return false };
+
+        let has_recovered = !is_still_silent();
         let mut state = self.state.lock().await;
-        // Another attempt was faster, and requests may already be using its connection.
-        if state.dialed.as_ref().is_some_and(|current| !Arc::ptr_eq(current, &old) && !current.connection.is_closed()) {
+        let open = state.dialed.as_ref().filter(|current| !current.connection.is_closed());
+        // If another attempt was faster, requests may already be using its connection.
+        if open.is_some_and(|current| has_recovered || !Arc::ptr_eq(current, &old)) {
             new.connection.abort();
-            return true;
+            return false;
         }
         *state = self.connected(new);
         old.connection.abort();
@@ -186,9 +178,8 @@ impl Link {
         true
     }
 
-    /// The timeout of an exchange with this peer that takes at most `floor` with fast links and disks.
-    pub(super) fn adapt_timeout(&self, floor: Duration) -> Duration {
-        self.local.adapt_timeout_for(self.id, floor)
+    pub(super) fn limit(&self, wait: Wait) -> Duration {
+        self.local.measurements.limit(self.id, wait)
     }
 
     /// Where the member is expected.
@@ -242,19 +233,18 @@ impl Link {
         self.redials.lock().note_attempt();
         let address = self.address();
         let connecting = self.connect(&address, state.dialed.is_some());
-        let ConnectError { text: error, is_rejection } =
-            match timeout(self.adapt_timeout(CONNECT_TIMEOUT), connecting).await {
-                Ok(Ok((dialed, hello))) => {
-                    if self.lane == Lane::Control {
-                        tracing::info!(peer = hello.name, version = hello.announced.version, "connected to a peer");
-                    }
-                    let connection = dialed.connection.clone();
-                    *state = self.connected(dialed);
-                    return Ok(connection);
+        let ConnectError { text: error, is_rejection } = match timeout(GIVE_UP_TIME, connecting).await {
+            Ok(Ok((dialed, hello))) => {
+                if self.lane == Lane::Control {
+                    tracing::info!(peer = hello.name, version = hello.announced.version, "connected to a peer");
                 }
-                Ok(Err(error)) => error,
-                Err(_) => ConnectError { text: format!("timed out connecting to {address}"), is_rejection: false },
-            };
+                let connection = dialed.connection.clone();
+                *state = self.connected(dialed);
+                return Ok(connection);
+            }
+            Ok(Err(error)) => error,
+            Err(_) => ConnectError { text: format!("timed out connecting to {address}"), is_rejection: false },
+        };
         // A witness keeps dialing a silent replica at the usual pace, and its call then ends that replica's pause.
         if is_witness(self.id) || (self.local.is_witness() && is_rejection) {
             self.redials.lock().note_failure(Instant::now(), is_rejection);
@@ -286,10 +276,9 @@ impl Link {
     /// `replaces` is set for the first attempt after a connection has ended.
     async fn connect(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), ConnectError> {
         let is_control = self.lane == Lane::Control;
-        let ping_timeout = self.adapt_timeout(if is_control { PING_TIMEOUT } else { BULK_PING_TIMEOUT });
         // A missing callback says nothing about the peer's process.
         let could_dial = !self.local.dialer.needs_callback(address);
-        let dialed = self.local.dialer.connect(address, ping_timeout, self.on_close()).await;
+        let dialed = self.local.dialer.connect(address, self.on_close()).await;
         if dialed.is_err() && replaces && is_control && could_dial {
             self.local.detector.refused(self.id);
         }

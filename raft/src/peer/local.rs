@@ -191,7 +191,7 @@ impl Local {
         self.adapt_timeout_for(self.detector.leader().unwrap_or(self.hello.node), floor)
     }
 
-    /// The timeout of an exchange with the peer `id` that takes at most `floor` with fast links and disks.
+    /// The timeout of an exchange with the peer `id` and a quorum that takes at most `floor` with fast links and disks.
     pub(crate) fn adapt_timeout_for(&self, id: NodeId, floor: Duration) -> Duration {
         floor + self.measurements.slack_with(id)
     }
@@ -252,7 +252,7 @@ impl Local {
     /// the message for `why`.
     pub(crate) fn exclude(&self, why: Exclusion) -> String {
         self.missing.close();
-        let reason = why.reason(&self.hello.name);
+        let reason = why.reason(&self.hello.name, self.hello.node);
         self.excluded.send_if_modified(|known| {
             let first = known.is_none();
             known.get_or_insert(why);
@@ -264,8 +264,8 @@ impl Local {
     /// Fails a start if a meeting has excluded this replica.
     pub(crate) async fn check_exclusion(&self) -> Result<(), StartError> {
         let Some(why) = self.excluded.borrow().clone() else { return Ok(()) };
-        why.record(&self.log, &self.hello.name).await;
-        Err(why.error(&self.hello.name))
+        why.record(&self.log, &self.hello.name, self.hello.node).await;
+        Err(why.error(&self.hello.name, self.hello.node))
     }
 
     /// Whether an accepted process is still accepted: no other process has replaced it, and its history has not forked.

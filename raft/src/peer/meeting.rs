@@ -88,8 +88,7 @@ impl Local {
 
     /// Tells a removed member of its removal, by a meeting in which it sees the new membership.
     pub(super) async fn dismiss(&self, node: NodeId, address: &str) -> Result<(), String> {
-        let dialed =
-            self.dialer.connect(address, self.adapt_timeout_for(node, INCUMBENT_TIMEOUT), Box::new(drop)).await?;
+        let dialed = self.dialer.connect(address, Box::new(drop)).await?;
         match self.meet(&dialed).await {
             // Only an earlier release is accepted. It has not seen the membership, and needs a request of its own.
             Ok(hello) if hello.node == node => {
@@ -287,7 +286,7 @@ impl Local {
         let who = async {
             let connection = match open {
                 Some(connection) => connection,
-                None => self.dialer.connect(&address, within, Box::new(drop)).await.ok()?.connection,
+                None => self.dialer.connect(&address, Box::new(drop)).await.ok()?.connection,
             };
             ask(&*connection, WHO, &()).await.ok()
         };

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | shared state | `local` (this replica), `peers` (the others), `book` (their addresses) |
 //! | connections | `link` over a `transport`, which is `http` with `connector`, `tcp`, `tls`, `gate`, `slots`, `group` and `coalesce` |
-//! | a witness's link, behind NAT or metered | `callback`, `tickets`, `pings`, `redial` |
+//! | a witness's link, behind NAT or metered | `callback`, `tickets`, `redial` |
 //! | protocol | `message`, `meeting` (the handshake) with its `verdict`, `network` (Raft's calls), `appends`, `flow`, `piggyback`, `inquiry` |
 //! | snapshots | `chunks`, `pace`, `receive` |
-//! | failure detection | `detector`, `probes`, `health`, `steady`, `pulses` |
+//! | failure detection | `detector`, `probes`, `replacement`, `health`, `steady`, `pulses` |
 //! | linearizable reads | `confirmations`, `promise` |
 //! | the witness | `cipher`, `retention`, `skip`, `skipped`, `fsynced`, `sleep`, `keepalive` |
 
@@ -37,12 +37,12 @@ mod network;
 mod pace;
 mod peers;
 mod piggyback;
-mod pings;
 mod probes;
 pub(crate) mod promise;
 pub(crate) mod pulses;
 pub(crate) mod receive;
 mod redial;
+mod replacement;
 mod retention;
 pub(crate) mod skip;
 mod skipped;

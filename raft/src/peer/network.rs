@@ -33,14 +33,10 @@ use super::transport::PeerError;
 use crate::log::{Log, READ_BYTES};
 use crate::model::format::VoteForm;
 use crate::model::identity::is_witness;
+use crate::model::link::Wait;
 use crate::model::types::{LogId, Member, NodeId, RaftSnapshot, SnapshotData, TypeConfig, Vote, log_id};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-
-/// How long the next heartbeat waits for the answer to the last one.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a peer may take to report which records it has.
-const BASIS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates openraft's clients.
 pub(crate) struct Network(Peers);
@@ -172,7 +168,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let answer: AppendAnswer = self
             .peer()
             .control
-            .request(APPEND, &AppendCall::of(&rpc), local.adapt_timeout_for(self.id, HEARTBEAT_TIMEOUT))
+            .request(APPEND, &AppendCall::of(&rpc), local.measurements.limit(self.id, Wait::Heartbeat))
             .await?;
         let answer = answer
             .into_result(&rpc)
@@ -272,7 +268,7 @@ async fn send_snapshot(
 ) -> Result<Vote, PeerError> {
     // The peer inherits the terms of this state from the last meeting.
     peer.control.meet().await;
-    let basis = match peer.control.request(SNAPSHOT_BASIS, &(), peer.control.adapt_timeout(BASIS_TIMEOUT)).await {
+    let basis = match peer.control.request(SNAPSHOT_BASIS, &(), peer.control.limit(Wait::Request)).await {
         Ok(basis) => basis,
         // An older release, which accepts only complete snapshots.
         Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => Basis::default(),

@@ -15,11 +15,9 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
-use super::flow::{
-    Flow, INITIAL_WINDOW_BYTES, ReceiptReader, SAFE_WINDOW_BYTES, TransferProgress, WITNESS_WINDOW_BYTES,
-};
-use super::health::{Lane, RETRANSMISSION_TIME};
-use super::link::{CONNECT_TIMEOUT, Link};
+use super::flow::{Flow, ReceiptReader, SAFE_WINDOW_BYTES, TransferProgress, initial_window_bytes};
+use super::health::Lane;
+use super::link::Link;
 use super::local::Local;
 use super::message::{
     CAN_LEAD, Frames, Hello, MANAGE, PACED_PROPOSE, PRE_VOTE, PROPOSE, PROPOSE_DEFERRED, ProposeAnswer, READ_INDEX,
@@ -31,9 +29,9 @@ use crate::log::Log;
 use crate::model::config::{Config, StartError};
 use crate::model::format::VoteForm;
 use crate::model::identity::is_witness;
+use crate::model::link::{DIAL_TIMEOUT, MAX_TIMEOUT, RETRANSMISSION_TIME, Wait};
 use crate::model::operation::{Operation, Step};
 use crate::model::status::{ReplicaStatus, Unreachable};
-use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::{Batch, Member, NodeId, TypeConfig};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::watch;
@@ -42,9 +40,6 @@ use crate::runtime::watch;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a read index before the leader is asked again. All local readers wait for this answer.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
-const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long a leader waits for a possible successor to say whether it can lead.
-const CAN_LEAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The other members, and the connections to them. Clones share them.
 #[derive(Clone)]
@@ -84,7 +79,7 @@ impl Peer {
         // The meeting shows the peer's release.
         self.bulk.open().await;
         let common_level = local.hello.level.min(*local.levels.lock().get(&self.bulk.id)?);
-        let window_bytes = if is_witness(self.bulk.id) { WITNESS_WINDOW_BYTES } else { INITIAL_WINDOW_BYTES };
+        let window_bytes = initial_window_bytes(self.bulk.id, local.measurements.round_trip(self.bulk.id));
         (common_level >= level::SKIPS).then(|| Flow::new(window_bytes, self.transfer.clone()))
     }
 
@@ -101,12 +96,6 @@ impl Peer {
         if response.is_ok() || is_full {
             self.full.store(is_full, Ordering::Relaxed);
         }
-    }
-
-    /// [`Link::replace`], unless that would restart a transfer that is making progress.
-    pub(super) async fn replace(&self, lane: Lane) -> bool {
-        let is_transferring = lane == Lane::Bulk && self.transfer.is_ongoing();
-        !is_transferring && self.link(lane).replace().await
     }
 }
 
@@ -196,9 +185,9 @@ impl Peers {
     /// Meets whoever answers at an address, and returns its hello if both accept each other.
     pub(crate) async fn search(&self, address: &str) -> Option<Hello> {
         let local = &self.0.local;
-        let within = self.0.local.adapt_timeout(CONNECT_TIMEOUT);
+        let within = self.0.local.adapt_timeout(DIAL_TIMEOUT);
         let meet = async {
-            let dialed = local.dialer.connect(address, within, Box::new(drop)).await?;
+            let dialed = local.dialer.connect(address, Box::new(drop)).await?;
             local.meet(&dialed).await.map_err(|error| error.to_string())
         };
         let met = timeout(within, meet).await.ok()?;
@@ -209,12 +198,17 @@ impl Peers {
 
     /// The members without a connection, each as `NAME at ADDRESS`.
     pub(crate) fn missing(&self) -> Vec<String> {
-        let all = self.0.all.read();
-        let missing = all.values().map(|peer| &peer.control).filter(|link| !link.is_open());
-        missing.map(|link| format!("{} at {}", link.member.name, link.address())).collect()
+        let missing = self.ids().into_iter().filter(|id| !self.is_connected(*id)).filter_map(|id| self.get(id));
+        missing.map(|peer| format!("{} at {}", peer.control.member.name, peer.control.address())).collect()
     }
 
+    /// Whether the peer has a connection, and doesn't count as unreachable on it.
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {
+        self.has_connection(id) && !self.local().health.is_unreachable(id)
+    }
+
+    /// Whether a connection to the peer is open. It may be silent.
+    pub(crate) fn has_connection(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(|peer| peer.control.is_open())
     }
 
@@ -234,7 +228,7 @@ impl Peers {
     /// Awaits a peer's answer. If it takes as long as after a lost packet, the steady state ends and all links are probed.
     pub(super) async fn expect_prompt<T>(&self, id: NodeId, answer: impl Future<Output = T>) -> T {
         let local = self.local();
-        local.steady.expect_within(local.adapt_timeout_for(id, RETRANSMISSION_TIME), pin!(answer)).await
+        local.steady.expect_within(local.measurements.limit(id, Wait::Prompt), pin!(answer)).await
     }
 
     /// Forwards a batch to the leader, which may hold it for up to `delay`.
@@ -251,7 +245,7 @@ impl Peers {
         };
         // Reads and probes must neither wait behind a large batch, nor be lost with it.
         let link = peer.link(if message.len() > SMALL_BYTES { Lane::Bulk } else { Lane::Control });
-        let within = link.adapt_timeout(PROPOSE_TIMEOUT) + transfer_time(message.len());
+        let within = self.local().adapt_timeout_for(leader, PROPOSE_TIMEOUT) + transfer_time(message.len());
         let call = pin!(async {
             if message.len() > SAFE_WINDOW_BYTES {
                 let paced = timeout(within, Box::pin(peer.propose_paced(self.local(), batch))).await;
@@ -261,7 +255,8 @@ impl Peers {
             }
             link.call_traced(path, message, began + within, trace).await
         });
-        let called = self.local().steady.expect_within(delay + link.adapt_timeout(RETRANSMISSION_TIME), call).await;
+        let prompt = delay + self.local().adapt_timeout_for(leader, RETRANSMISSION_TIME);
+        let called = self.local().steady.expect_within(prompt, call).await;
         if let Some(trace) = trace {
             trace.step("forward to leader", began.into_std(), Some(&peer.control.member.name));
         }
@@ -299,7 +294,8 @@ impl Peers {
         let start = Instant::now();
         let deadline = start + self.0.local.adapt_read_timeout(READ_INDEX_TIMEOUT);
         let call = pin!(peer.control.call(READ_INDEX, codec::encode(&vote).ok()?, deadline));
-        let bytes = self.expect_prompt(leader, call).await.ok()?;
+        let prompt = self.local().adapt_timeout_for(leader, RETRANSMISSION_TIME);
+        let bytes = self.local().steady.expect_within(prompt, call).await.ok()?;
         self.0.local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
         codec::decode::<Option<u64>>(&bytes).ok()?
     }
@@ -307,7 +303,7 @@ impl Peers {
     /// Sends an operation to the leader.
     pub(crate) async fn manage(&self, leader: NodeId, operation: &Operation) -> Step {
         let Some(peer) = self.get(leader) else { return Step::Again };
-        match peer.control.request(MANAGE, operation, peer.control.adapt_timeout(PROPOSE_TIMEOUT)).await {
+        match peer.control.request(MANAGE, operation, self.local().adapt_timeout_for(leader, PROPOSE_TIMEOUT)).await {
             Ok(step) => step,
             Err(PeerError::Unreachable(_) | PeerError::Refused { .. }) => Step::Again,
             Err(PeerError::Lost(_) | PeerError::Timeout) => Step::Unclear,
@@ -324,7 +320,7 @@ impl Peers {
     pub(crate) async fn dismiss(&self, id: NodeId, member: &Member) {
         let local = &self.0.local;
         let address = local.book.address_of(id).unwrap_or_else(|| member.address.clone());
-        match timeout(local.adapt_timeout_for(id, CONNECT_TIMEOUT), local.dismiss(id, &address)).await {
+        match timeout(local.measurements.limit(id, Wait::Request), local.dismiss(id, &address)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::info!(peer = member.name, error, "can't notify a removed replica"),
             Err(_) => tracing::info!(peer = member.name, "timed out notifying a removed replica"),
@@ -334,7 +330,7 @@ impl Peers {
     pub(crate) async fn statuses(&self, ids: &[NodeId]) -> Vec<Result<ReplicaStatus, Unreachable>> {
         let all: Vec<_> = ids.iter().filter_map(|id| self.get(*id)).collect();
         let ask = all.iter().map(|peer| async {
-            let deadline = Instant::now() + peer.control.adapt_timeout(STATUS_TIMEOUT);
+            let deadline = Instant::now() + peer.control.limit(Wait::Query);
             let answer = peer.control.call(STATUS, Vec::new(), deadline).await;
             let answer = answer.map_err(|error| error.to_string());
             answer.and_then(|bytes| codec::decode(&bytes).map_err(|error| error.to_string())).map_err(|error| {
@@ -346,14 +342,14 @@ impl Peers {
 
     /// Gets the current conditions of the peers that answer in time.
     pub(crate) async fn probe_all(&self, ids: Vec<NodeId>) {
-        let probe = |id| timeout(self.local().adapt_timeout_for(id, STATUS_TIMEOUT), self.probe(id, None));
+        let probe = |id| timeout(self.local().measurements.limit(id, Wait::Query), self.probe(id, None));
         join_all(ids.into_iter().map(probe)).await;
     }
 
     /// The bytes that each peer writes to disk per day. Peers that don't report them are left out.
     pub(crate) async fn wear(&self, ids: Vec<NodeId>) -> BTreeMap<NodeId, u64> {
         let ask = ids.into_iter().map(|id| async move {
-            let within = self.local().adapt_timeout_for(id, STATUS_TIMEOUT);
+            let within = self.local().measurements.limit(id, Wait::Query);
             Some((id, self.get(id)?.control.request::<_, Option<u64>>(WEAR, &(), within).await.ok()??))
         });
         join_all(ask).await.into_iter().flatten().collect()
@@ -374,7 +370,7 @@ impl Peers {
         let local = self.local();
         let call = RetentionCall { purged, stranded: local.retention.stranded() };
         let ask = async |id: &NodeId| {
-            let within = local.adapt_timeout_for(*id, STATUS_TIMEOUT);
+            let within = local.measurements.limit(*id, Wait::Query);
             self.get(*id)?.control.request::<_, Option<u64>>(RETENTION, &call, within).await.ok()?
         };
         let answers = join_all(replicas.iter().map(ask)).await;
@@ -384,7 +380,7 @@ impl Peers {
     /// The replicas that answer, and whether each can take over the leadership.
     pub(crate) async fn ready_to_lead(&self, ids: &[NodeId]) -> BTreeMap<NodeId, bool> {
         let ask = ids.iter().map(|id| async {
-            let within = self.local().adapt_timeout_for(*id, CAN_LEAD_TIMEOUT);
+            let within = self.local().measurements.limit(*id, Wait::Query);
             match self.get(*id)?.control.request::<_, bool>(CAN_LEAD, &(), within).await {
                 Ok(ready) => Some((*id, ready)),
                 // An older release without this request.

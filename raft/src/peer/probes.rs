@@ -1,11 +1,14 @@
-//! Probes both connections to each peer. Probes measure the round trip, carry the members' conditions, and find links that
-//! fail without an error. They back off while the cluster is `steady`.
+//! Probes both connections to each peer. A *probe* is a small request that the peer answers without waiting for its disk.
 //!
-//! A connection whose probe is unanswered is replaced as soon as a new one works. If none does, it is kept: a firewall may
-//! refuse only new connections.
+//! | lane | what its probes do |
+//! |---|---|
+//! | control | measure the round trip, and exchange the members' conditions |
+//! | bulk | show that full-size packets get through, and keep the connection open for a new leader |
+//!
+//! Each lane has one regular probe at a time, which is repeated until it is answered. Meanwhile, the silence counts toward
+//! a fault in `health`, and the connection may get a `replacement`. Probes back off while the cluster is `steady`.
 
-use std::future::pending;
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,10 +22,8 @@ use super::message::{APPEND, AppendAnswer, AppendCall, PROBE, Probe, Report};
 use super::peers::Peers;
 use super::steady::CheckInterval;
 use super::transport::PeerError;
-use crate::model::timing::{MAX_TIMEOUT, PROBE_INTERVAL};
+use crate::model::link::{MAX_TIMEOUT, PROBE_INTERVAL, STEP, Wait};
 use crate::model::types::{NodeId, Vote};
-#[cfg(test)]
-use crate::simulation::{Bug, Host};
 
 const CONTROL_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: Duration::from_secs(30) };
 /// The limit is below the time after which TCP would send a keepalive.
@@ -30,48 +31,110 @@ const BULK_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: D
 /// The time in which the regular probes find a fault after a late answer: a second until the next one may start, and
 /// four steps.
 const VERIFICATION_TIME: Duration = Duration::from_millis(2050);
-/// The time without an answer is counted in steps, so that a stall of this process counts only once.
-const STEP: Duration = Duration::from_millis(250);
-/// How long a probe may be unanswered before another connection is tried, on a fast link.
-const REPLACEMENT_DELAY: Duration = Duration::from_millis(500);
-/// [`REPLACEMENT_DELAY`] doubles with each replacement, up to this many times, so that a long message gets through a
-/// link that often stalls.
-const MAX_DOUBLINGS: u32 = 5;
-/// A connection that has worked for this long resets the doubling.
-const TRUSTED_AFTER: Duration = Duration::from_secs(60);
-/// Makes a probe fill a whole packet of Ethernet. Every other probe on the bulk lane has it, and each one after a longer pause.
-const PADDING_BYTES: usize = 1500;
-
-/// The recent replacements of one connection.
-#[derive(Default)]
-struct Replacements {
-    doublings: u32,
-    last: Option<Instant>,
-}
-
-impl Replacements {
-    /// How long a probe must be unanswered before the next replacement.
-    fn delay(&mut self, slack: Duration) -> Duration {
-        if self.last.is_none_or(|at| at.elapsed() >= TRUSTED_AFTER) {
-            self.doublings = 0;
-        }
-        // Rounded to whole steps.
-        REPLACEMENT_DELAY * (1 << self.doublings) + slack - STEP / 2
-    }
-
-    fn count(&mut self) {
-        *self = Replacements { doublings: MAX_DOUBLINGS.min(self.doublings + 1), last: Some(Instant::now()) };
-    }
-}
+/// Makes a message fill a whole Ethernet packet. Smaller ones would hide a wrong MTU.
+pub(super) const PADDING_BYTES: usize = 1500;
 
 impl Peers {
-    /// Probes a peer until it is no longer a member. That also keeps the bulk lane open, which would cost a new leader
-    /// several round trips.
+    /// Probes a peer until it is no longer a member.
     pub(crate) async fn keep_probing(&self, id: NodeId) {
         tokio::select! {
             biased;
-            () = self.probe_lane(id, Lane::Control) => {}
-            () = self.probe_lane(id, Lane::Bulk) => {}
+            () = self.keep_probing_control(id) => {}
+            () = self.keep_probing_bulk(id) => {}
+        }
+    }
+
+    async fn keep_probing_control(&self, id: NodeId) {
+        let local = self.local();
+        loop {
+            let began = Instant::now();
+            self.probe_until_answered(id, Lane::Control, 0).await;
+            if self.get(id).is_none() {
+                return;
+            }
+            local.health.probed(id, began.elapsed());
+
+            // The peer's last report stays valid while the steady state leaves probes out.
+            let is_steady = local.steady.is_active();
+            if is_steady {
+                local.health.presume_unchanged(id, local.steady.next_check(began, CONTROL_INTERVAL));
+            }
+            local.steady.until_next_check(began, CONTROL_INTERVAL).await;
+            if is_steady {
+                local.health.presume_unchanged(id, Instant::now());
+            }
+        }
+    }
+
+    /// To save traffic, every other probe is unpadded while they are frequent.
+    async fn keep_probing_bulk(&self, id: NodeId) {
+        let mut is_padded = true;
+        while self.get(id).is_some() {
+            let began = Instant::now();
+            self.probe_until_answered(id, Lane::Bulk, if is_padded { PADDING_BYTES } else { 0 }).await;
+            self.local().steady.until_next_check(began, BULK_INTERVAL).await;
+
+            let has_backed_off = began.elapsed() > PROBE_INTERVAL + STEP;
+            is_padded = !is_padded || has_backed_off;
+        }
+    }
+
+    /// Returns once a probe is answered, or the peer is no longer a member.
+    async fn probe_until_answered(&self, id: NodeId, lane: Lane, padding_bytes: usize) {
+        let answer = self.expect_prompt(id, self.repeat_probe(id, lane, padding_bytes));
+        tokio::select! {
+            biased;
+            () = self.replacing_if_silent(id, lane, Wait::Replacement, answer) => {}
+            never = self.count_silence(id, lane) => match never {},
+        }
+    }
+
+    async fn repeat_probe(&self, id: NodeId, lane: Lane, mut padding_bytes: usize) {
+        while let Some(peer) = self.get(id) {
+            peer.link(lane).open().await;
+            let is_answered = match lane {
+                Lane::Control => self.probe(id, None).await,
+                // A transfer already shows that large packets get through.
+                Lane::Bulk if self.is_transferring(id) => self.probe_bulk(&peer.bulk, 0).await,
+                Lane::Bulk => self.probe_bulk(&peer.bulk, padding_bytes).await,
+            };
+            if is_answered {
+                return self.local().health.answered(id, lane);
+            }
+            // A new connection must show that large packets get through.
+            padding_bytes = PADDING_BYTES;
+            sleep(STEP).await;
+        }
+    }
+
+    /// Adds the time without an answer to `health`, which reports a fault at its limit.
+    async fn count_silence(&self, id: NodeId, lane: Lane) -> Infallible {
+        let health = &self.local().health;
+        loop {
+            let is_silent = match lane {
+                Lane::Control => {
+                    sleep(STEP).await;
+                    true
+                }
+                Lane::Bulk => self.bulk_delivers_nothing_for_a_step(id).await,
+            };
+            if is_silent { health.waited(id, lane, STEP) } else { health.answered(id, lane) }
+        }
+    }
+
+    /// A probe on the bulk lane may wait behind megabytes. So this asks the peer, on the control lane, whether anything has
+    /// arrived. It doesn't return while that lane is silent too, because the fault is then not one of large packets.
+    async fn bulk_delivers_nothing_for_a_step(&self, id: NodeId) -> bool {
+        let delivered = || self.local().health.activity(id).map(|activity| activity.delivered);
+        let before = delivered();
+        loop {
+            sleep(STEP).await;
+            if self.is_transferring(id) {
+                return false;
+            }
+            if self.probe(id, None).await {
+                return before.is_some() && delivered() == before;
+            }
         }
     }
 
@@ -94,137 +157,6 @@ impl Peers {
         };
         if timeout(VERIFICATION_TIME, join_all(ids.iter().copied().map(verify))).await.is_err() {
             drop(timeout(STEP, self.probe_all(ids)).await);
-        }
-    }
-
-    /// Sends probes, and retries each until it is answered.
-    async fn probe_lane(&self, id: NodeId, lane: Lane) {
-        let mut replacements = Replacements::default();
-        let mut is_padded = true;
-        while self.get(id).is_some() {
-            let began = Instant::now();
-            let answer = async {
-                while let Some(peer) = self.get(id) {
-                    peer.link(lane).open().await;
-                    let is_answered = match lane {
-                        Lane::Control => self.probe(id, None).await,
-                        Lane::Bulk => {
-                            let padding = if is_padded && !self.is_transferring(id) { PADDING_BYTES } else { 0 };
-                            self.probe_bulk(&peer.bulk, padding).await
-                        }
-                    };
-                    if is_answered {
-                        self.local().health.answered(id, lane);
-                        return;
-                    }
-                    // A new connection must show that large messages get through.
-                    is_padded = true;
-                    sleep(STEP).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                () = self.expect_prompt(id, answer) => {}
-                () = self.replace_bulk_after_control(id), if lane == Lane::Bulk => {}
-                _ = async { tokio::join!(self.count_silence(id, lane), self.replace_silent(id, lane, &mut replacements)) } => {}
-            }
-            if lane == Lane::Control && self.get(id).is_some() {
-                self.local().health.probed(id, began.elapsed());
-            }
-            self.until_next_probe(id, lane, began).await;
-            is_padded = !is_padded || began.elapsed() > PROBE_INTERVAL + STEP;
-        }
-    }
-
-    /// Waits until the probe after the one from `last` is due.
-    async fn until_next_probe(&self, id: NodeId, lane: Lane, last: Instant) {
-        let local = self.local();
-        let interval = if lane == Lane::Control { CONTROL_INTERVAL } else { BULK_INTERVAL };
-        let skips_reports = lane == Lane::Control && local.steady.is_active();
-        if skips_reports {
-            local.health.presume_unchanged(id, local.steady.next_check(last, interval));
-        }
-        local.steady.until_next_check(last, interval).await;
-        if skips_reports {
-            local.health.presume_unchanged(id, Instant::now());
-        }
-    }
-
-    /// Waits for one step, and returns whether it counts as silence.
-    ///
-    /// On the bulk lane, a probe may wait behind megabytes. So there a step counts only if the peer reports, on the
-    /// control lane, that nothing has arrived.
-    async fn silent_step(&self, id: NodeId, lane: Lane) -> bool {
-        let delivered = || self.local().health.activity(id).map(|activity| activity.delivered);
-        let before = delivered();
-        loop {
-            sleep(STEP).await;
-            if lane == Lane::Control {
-                return true;
-            }
-            if self.is_transferring(id) {
-                return false;
-            }
-            if self.probe(id, None).await {
-                return before.is_some() && delivered() == before;
-            }
-        }
-    }
-
-    /// Accumulates the lane's unanswered time in `health`. Never returns.
-    async fn count_silence(&self, id: NodeId, lane: Lane) {
-        let health = &self.local().health;
-        loop {
-            if self.silent_step(id, lane).await { health.waited(id, lane, STEP) } else { health.answered(id, lane) }
-        }
-    }
-
-    /// Replaces the bulk connection once the control lane has reconnected, because an outage usually breaks both. This
-    /// doesn't wait for the bulk lane's silence, which isn't counted during an outage. Never returns.
-    async fn replace_bulk_after_control(&self, id: NodeId) {
-        #[cfg(test)]
-        if Host::has_bug(Bug::KeepsBulkConnectionAfterOutage) {
-            return pending().await;
-        }
-        let connection = |lane| self.get(id)?.link(lane).current().as_ref().map(Arc::downgrade);
-        if let Some(bulk) = connection(Lane::Bulk) {
-            // The control lane may be closed already, as after an outage during sleep.
-            let control = connection(Lane::Control).unwrap_or_default();
-            while connection(Lane::Control).is_none_or(|current| current.ptr_eq(&control)) {
-                sleep(STEP).await;
-            }
-            if connection(Lane::Bulk).is_some_and(|current| current.ptr_eq(&bulk))
-                && let Some(peer) = self.get(id)
-            {
-                peer.replace(Lane::Bulk).await;
-            }
-        }
-        pending().await
-    }
-
-    /// Replaces the lane's connection whenever it has been silent for too long. Never returns.
-    async fn replace_silent(&self, id: NodeId, lane: Lane, replacements: &mut Replacements) {
-        #[cfg(test)]
-        if Host::has_bug(Bug::KeepsDeadConnections) {
-            return pending().await;
-        }
-        let local = self.local();
-        let mut waited_at_last_attempt = Duration::ZERO;
-        loop {
-            sleep(STEP).await;
-            let waited = local.health.unanswered(id, lane);
-            waited_at_last_attempt = waited_at_last_attempt.min(waited);
-            if waited - waited_at_last_attempt >= replacements.delay(local.measurements.slack_with(id)) {
-                let Some(peer) = self.get(id) else { return pending().await };
-                if peer.replace(lane).await {
-                    replacements.count();
-                    // Whatever has silenced one connection has probably silenced the other.
-                    if lane == Lane::Control {
-                        peer.replace(Lane::Bulk).await;
-                    }
-                }
-                waited_at_last_attempt = local.health.unanswered(id, lane);
-            }
         }
     }
 

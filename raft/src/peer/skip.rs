@@ -15,7 +15,6 @@
 //!   back, and may have lost later writes too, which the witness hasn't seen.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_storage::{LogPosition, level};
@@ -32,6 +31,7 @@ use crate::fencing::terms::Term;
 use crate::log::entry_size;
 use crate::model::format::{VoteForm, decode_membership};
 use crate::model::identity::is_witness;
+use crate::model::link::Wait;
 use crate::model::types::{LogId, NodeId, Vote, log_id, position};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -39,7 +39,6 @@ use crate::simulation::{Bug, Host};
 /// A backlog within both limits is sent, which is about as fast as a skip's round trip and flush.
 const MAX_BACKLOG_BYTES: usize = 4 << 10;
 const MAX_BACKLOG_ENTRIES: u64 = 64;
-const SKIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many terms a skip carries, unless the witness asks for all of them.
 const RECENT_TERMS: usize = 2;
 
@@ -188,7 +187,7 @@ impl Peers {
         local.skips.with(id, |witness| witness.requested = witness.requested.max(point.index));
         for max_terms in [RECENT_TERMS, usize::MAX] {
             let call = local.skip_call(vote, point, max_terms)?;
-            let answer = link.request(SKIP, &call, link.adapt_timeout(SKIP_TIMEOUT)).await;
+            let answer = link.request(SKIP, &call, link.limit(Wait::Replication)).await;
             peer.note_space(&answer);
             let SkipAnswer::Vote(answered) = answer? else { continue };
             let answered = Vote::from(answered);

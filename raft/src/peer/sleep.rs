@@ -15,7 +15,10 @@ use crate::model::sleep::{Mode, PATIENCE_TIME, Periods, WakeCause, witness_sleep
 use crate::model::types::NodeId;
 use crate::runtime::watch;
 
-/// The key of a replica's row with the witness that may sleep. It covers a restart while the uplink is down.
+/// The key of a replica's row with the witness that may be asleep. It covers a restart while the uplink is down, and makes
+/// the replica compare logs after a start (`consensus::boot_check`). The row is empty while the replica depends on the
+/// witness. Rows and entries share one write-ahead log, so a drive that has kept the empty row has kept the entries
+/// before it, and the witness was awake for those after it.
 const ROW: &[u8] = b"m/sleeper";
 
 /// A replica's report of its mode.
@@ -43,6 +46,12 @@ pub(crate) struct Sleep {
 struct State {
     /// The witness that has the sleep option.
     sleeper: Option<NodeId>,
+    /// On a replica, the content of [`ROW`].
+    stored_sleeper: Option<NodeId>,
+    /// Whether this replica keeps the witness awake because another replica or the leader is missing.
+    depends_on_witness: bool,
+    /// Whether this replica's drive may have lost entries that the witness has never seen.
+    is_log_in_doubt: bool,
     /// On a replica, why and until when the witness is needed.
     need: Option<(WakeCause, Instant)>,
     /// On a replica, the end of [`PATIENCE_TIME`].
@@ -62,7 +71,13 @@ impl Sleep {
             periods: Periods::of(timing),
             mode: watch::Sender::new(Mode::Awake),
             prompts: watch::Sender::default(),
-            state: Mutex::new(State { sleeper, ..State::default() }),
+            state: Mutex::new(State {
+                sleeper,
+                stored_sleeper: sleeper,
+                depends_on_witness: sleeper.is_none(),
+                is_log_in_doubt: sleeper.is_some(),
+                ..State::default()
+            }),
         })
     }
 
@@ -118,8 +133,32 @@ impl Sleep {
     pub(crate) fn set_sleeper(&self, sleeper: Option<NodeId>) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.sleeper, sleeper) != sleeper && !is_witness(self.own) {
-            self.log.put_in_background(ROW, &sleeper);
+            self.store(&mut state);
             self.prompts.set(());
+        }
+    }
+
+    pub(crate) fn set_depends_on_witness(&self, depends: bool) {
+        let mut state = self.state.lock();
+        state.depends_on_witness = depends;
+        self.store(&mut state);
+    }
+
+    pub(crate) fn is_log_in_doubt(&self) -> bool {
+        self.state.lock().is_log_in_doubt
+    }
+
+    pub(crate) fn trust_log(&self) {
+        let mut state = self.state.lock();
+        state.is_log_in_doubt = false;
+        self.store(&mut state);
+    }
+
+    /// Updates [`ROW`] if it has changed.
+    fn store(&self, state: &mut State) {
+        let sleeper = state.sleeper.filter(|_| state.is_log_in_doubt || !state.depends_on_witness);
+        if !is_witness(self.own) && std::mem::replace(&mut state.stored_sleeper, sleeper) != sleeper {
+            self.log.put_in_background(ROW, &sleeper);
         }
     }
 

@@ -45,22 +45,16 @@ pub(super) const HANDSHAKE_FAILED: &str = "the TLS handshake failed";
 
 /// Opens and accepts connections between members.
 pub(crate) trait Transport: Send + Sync {
-    /// Connects to a member of any name. The connection is closed if a ping takes longer than `ping_timeout`.
-    fn connect<'a>(
-        &'a self,
-        address: &'a str,
-        ping_timeout: Duration,
-        ended: OnClose,
-    ) -> BoxFuture<'a, Result<Dialed, String>>;
+    /// Connects to a member of any name. The caller must set a timeout.
+    fn connect<'a>(&'a self, address: &'a str, ended: OnClose) -> BoxFuture<'a, Result<Dialed, String>>;
 
     /// Like [`Transport::connect`], but uses the given certificates, if any, instead of the current ones.
     fn connect_with<'a>(
         &'a self,
         address: &'a str,
-        ping_timeout: Duration,
         _tls: Option<&'a PeerTls>,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.connect(address, ping_timeout, Box::new(drop))
+        self.connect(address, Box::new(drop))
     }
 
     /// Opens a connection to the witness, presents the ticket, and then serves the connection as if it had accepted it.
@@ -72,7 +66,6 @@ pub(crate) trait Transport: Send + Sync {
         &'a self,
         ticket: Ticket,
         address: &'a str,
-        ping_timeout: Duration,
         tls: Option<&'a PeerTls>,
         ended: OnClose,
     ) -> BoxFuture<'a, Result<Dialed, String>>;
@@ -160,6 +153,9 @@ impl Caller {
 /// An outgoing connection, which carries concurrent requests.
 pub(crate) trait Connection: Send + Sync {
     fn is_closed(&self) -> bool;
+
+    /// Grows whenever data arrives, even a part of an answer.
+    fn received(&self) -> u64;
 
     /// Fails all requests in flight, without waiting for the peer.
     fn abort(&self);

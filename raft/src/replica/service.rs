@@ -388,7 +388,7 @@ impl Service {
                 self.observer.uplink.wake_for(node).await;
                 encoded(&())
             }
-            READINESS => encoded(&self.observer.uplink.check(decoded(&bytes)?).await),
+            READINESS => encoded(&self.observer.uplink.answer_check(node, decoded(&bytes)?).await),
             DISMISS => {
                 // Only earlier releases send it, right after the removal. Others show their membership in the meeting.
                 if !self.local().knows_history_of(node) {

@@ -48,6 +48,12 @@ impl Replica {
         self.0.observer.uplink.readiness()
     }
 
+    /// The time since the last keepalive to a witness with the sleep option.
+    #[cfg(test)]
+    pub(crate) fn keepalive_age(&self) -> Option<Duration> {
+        self.witness_readiness().and(self.0.observer.uplink.keepalive_age())
+    }
+
     /// [`Replica::witness_readiness`] of each replica that answers, by name. With `contact`, each rehearses a wake first.
     /// Without the sleep option, this lists only the replicas whose contact finds a fault that isn't a problem yet.
     #[doc(hidden)]

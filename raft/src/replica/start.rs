@@ -11,7 +11,7 @@ use kontiki_storage::{OpenError, Store, create_private_dir, level};
 use openraft::errors::{InitializeError, RaftError};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::lobby::Lobby;
 use super::observer::Observer;
@@ -28,12 +28,12 @@ use crate::consensus::quorum::Quorum;
 use crate::consensus::route::Route;
 use crate::fencing::divergence::DivergenceRecord;
 use crate::fencing::exclusion::Exclusion;
-use crate::log::{Log, MEMBERS};
+use crate::log::{Log, MEMBERS, for_witness};
 use crate::model::config::{Config, StartError};
 use crate::model::format::decode_membership;
 use crate::model::identity::Identity;
+use crate::model::link::{MAX_TIMEOUT, Wait};
 use crate::model::status::{Announced, Leadership};
-use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::log_id;
 use crate::offline::founders::{self, Founders};
 use crate::offline::repair;
@@ -117,6 +117,7 @@ impl Replica {
             leadership,
             lease: config.reads.lease(&config.timing),
             last_transfer_term: Arc::default(),
+            awaits_witness: Arc::default(),
             quorum: Quorum::default(),
             deferral: Deferral::new(config.limits),
             tasks,
@@ -144,7 +145,10 @@ impl Opened {
     async fn open(config: &Config, transport: &Arc<dyn Transport>, metrics: &Metrics) -> Result<Opened, StartError> {
         resident::check_complete(&config.data_dir)?;
         let founders = Founders::of(config)?;
-        let (log, store, damage) = open_files(config, metrics.clone()).await?;
+        let (log, store, damage) = match open_files(config, metrics.clone()).await {
+            Err(error) if config.is_witness => return Err(for_witness(error)),
+            files => files?,
+        };
         let identity = match founders::read_identity(config, &founders, &log)? {
             Some(identity) => identity,
             None if !log.is_pristine() || store.applied().is_some() || damage.is_some() => {
@@ -205,7 +209,8 @@ impl Opened {
             peers.update(founders.members.iter().map(|(id, member)| (id, member)));
             // The log is empty. If a peer knows this replica with another data directory, the meeting reveals that it
             // was wiped.
-            join_all(peers.ids().into_iter().map(|id| peers.meet(id, true))).await;
+            let meet = |id| timeout(peers.local().measurements.limit(id, Wait::Request), peers.meet(id, true));
+            join_all(peers.ids().into_iter().map(meet)).await;
             peers.local().check_exclusion().await?;
         } else if config.invitation.is_some() {
             peers.update(founders.members.iter().map(|(id, member)| (id, member)));

@@ -91,8 +91,6 @@ pub(crate) enum Bug {
     WitnessLeadsStrandedReplica,
     /// A slow transfer starts over at a timeout, although bytes arrive.
     RestartsSlowTransfers,
-    /// After an outage, the bulk connection is replaced only when its own timeout expires.
-    KeepsBulkConnectionAfterOutage,
     /// A witness only dials, and never calls back over a replica's connection.
     NeverCallsBack,
     /// A witness asks for callbacks over a connection that the replica has replaced.

@@ -224,6 +224,12 @@ impl Network {
         self.0.lock().uplink = uplink;
     }
 
+    /// Starts or ends a download to the site.
+    pub(super) fn set_download(&self, is_running: bool) {
+        let mut state = self.0.lock();
+        state.bottlenecks[1].download = is_running.then(|| StdRng::seed_from_u64(state.rng.random()));
+    }
+
     pub(super) fn set_nat(&self, has_nat: bool) {
         self.0.lock().has_nat = has_nat;
     }

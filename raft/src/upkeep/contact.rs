@@ -14,6 +14,7 @@ use crate::consensus::machine::Raft;
 use crate::consensus::membership::Manager;
 use crate::consensus::monitor::stop;
 use crate::consensus::route::Route;
+use crate::model::identity::is_witness;
 use crate::model::operation::{Operation, Step};
 use crate::model::types::NodeId;
 use crate::peer::Peers;
@@ -84,7 +85,7 @@ pub(crate) async fn keep_in_touch(route: Route) {
             next_advice = Instant::now();
         } else if Instant::now() >= next_advice {
             next_advice = Instant::now() + ADVICE_INTERVAL;
-            advise(&peers);
+            advise(&peers, leadership.borrow().leader.is_some());
         }
     }
 }
@@ -120,17 +121,12 @@ async fn probe_while_awake(peers: &Peers, id: NodeId) {
 }
 
 /// Says why there is no quorum, if the operator can do something about it.
-fn advise(peers: &Peers) {
-    if let Some(lacking) = peers.local().missing.newest_missing() {
-        tracing::error!(
-            peer = lacking.peer,
-            index = lacking.entry.index,
-            "a peer has committed entries that this replica lacks, so this replica serves no requests until a leader \
-             has sent them. Start the other members. If they are lost, run `kontiki recover` on the replica with the \
-             newest log"
-        );
-    }
+fn advise(peers: &Peers, has_leader: bool) {
     let missing = peers.missing();
+    // A witness lacks entries by design.
+    if !peers.local().is_witness() && !has_leader && !missing.is_empty() {
+        explain_wait(peers);
+    }
     if !missing.is_empty() && peers.local().is_witness() {
         tracing::warn!(
             members = missing.join(", "),
@@ -147,14 +143,36 @@ fn advise(peers: &Peers) {
     }
 }
 
+/// Says why a replica doesn't campaign while a member is missing.
+fn explain_wait(peers: &Peers) {
+    let local = peers.local();
+    let has_witness = peers.ids().into_iter().any(|id| is_witness(id) && peers.is_connected(id));
+    let witness_can_help = has_witness && !local.retention.stranded().contains(&local.hello.node);
+    if witness_can_help && local.sleep.is_log_in_doubt() {
+        tracing::warn!(
+            seconds = local.sleep.periods.boot_wait.saturating_sub(local.uptime.elapsed()).as_secs(),
+            "waiting to compare logs with the other replica, because the witness may have slept through the last writes. \
+             If that replica doesn't answer in time, this one continues with the witness"
+        );
+    } else if !witness_can_help && let Some(lacking) = local.missing.newest_missing() {
+        tracing::error!(
+            peer = lacking.peer,
+            index = lacking.entry.index,
+            "a peer has committed entries that this replica lacks, so this replica serves no requests until a leader \
+             has sent them. Start the other members. If they are lost, run `kontiki recover` on the replica with the \
+             newest log"
+        );
+    }
+}
+
 /// Stops the replica when a meeting shows that it must not take part any more.
 pub(crate) async fn watch_for_exclusion(route: Route) {
     let Route { raft, log, peers, tasks, .. } = route;
     let why = peers.excluded().wait_for(Option::is_some).await.map(|why| why.clone());
     let Ok(Some(why)) = why else { return };
-    let name = &peers.local().hello.name;
-    why.record(&log, name).await;
-    tasks.fail(why.reason(name));
+    let hello = &peers.local().hello;
+    why.record(&log, &hello.name, hello.node).await;
+    tasks.fail(why.reason(&hello.name, hello.node));
     stop(&raft).await;
 }
 

@@ -139,6 +139,11 @@ impl<'s> Voters<'s> {
                  serving, so check the network between the replicas before you restart anything.",
                 witness.name
             )
+        } else if self.status.summary.sleeping_witness.is_some() && !down.is_empty() {
+            format!(
+                "The cluster has no leader ({counts}). Start {down}. With a sleeping witness, a replica that has just \
+                 started waits up to two minutes for the other one, and then continues without it."
+            )
         } else {
             format!(
                 "The cluster has no leader ({counts}). If the election doesn't finish, check the replicas' logs and the \

@@ -19,8 +19,6 @@ pub use super::workloads::has_fast_failover;
 pub const LET_SLEEP: &str = "letWitnessSleep";
 /// How long a sleeping witness's report and Raft status are reused. Keepalives notice failures in between.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
-/// Older evidence of readiness doesn't count. This spans two keepalives.
-const READINESS_LIFETIME: Duration = Duration::from_secs(60);
 /// A witness that takes longer to prove its readiness counts as not ready. Commands wait 10 s for the whole status.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -42,7 +40,7 @@ pub(super) fn known_outage(replica: &Replica, witness: &MemberInfo) -> Option<St
 pub struct SleepingWitness {
     pub name: String,
     pub asleep: bool,
-    /// The time of the oldest among the replicas' latest confirmations. `None` if there are problems.
+    /// The time of the replicas' oldest evidence, which is usually a rehearsal. `None` if there are problems.
     pub ready_as_of: Option<String>,
     pub problems: Vec<String>,
     fast_failover: bool,
@@ -128,8 +126,8 @@ fn evidence_age(
             Some(WitnessReadiness { problem: Some(problem), .. }) => {
                 problems.push(format!("{replica} could not fail over with {witness}: {problem}"));
             }
-            Some(readiness) if readiness.age <= READINESS_LIFETIME => oldest = oldest.max(readiness.age),
-            _ => problems.push(format!("{replica} has no recent confirmation from {witness}")),
+            Some(readiness) => oldest = oldest.max(readiness.age),
+            None => problems.push(format!("{replica} has no recent confirmation from {witness}")),
         }
     }
     if problems.is_empty() { Ok(oldest) } else { Err(problems) }
@@ -185,12 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn witness_is_ready_only_with_recent_evidence_from_each_running_replica() {
+    fn witness_is_ready_only_with_evidence_from_each_running_replica() {
         let with = |second| evidence_age("w1", &["n1", "n2"], &[evidence("n1", 1, None), second]);
         let unconfirmed = Err(vec!["n2 has no recent confirmation from w1".to_owned()]);
 
-        assert_eq!(with(evidence("n2", 24, None)), Ok(Duration::from_secs(24)));
-        assert_eq!(with(evidence("n2", 61, None)), unconfirmed);
+        assert_eq!(with(evidence("n2", 2400, None)), Ok(Duration::from_secs(2400)));
         assert_eq!(with(evidence("n3", 0, None)), unconfirmed);
         assert_eq!(with(evidence("n2", 0, Some("timeout"))).unwrap_err(), ["n2 could not fail over with w1: timeout"]);
     }

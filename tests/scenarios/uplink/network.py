@@ -1,11 +1,16 @@
 """The network: n1, n2 and this process on a switch, a router with NAT, a mobile link, and w1 in a data center."""
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import random
+import socket
 import struct
+import subprocess
+import sys
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.harness.hosts import Host
@@ -15,8 +20,19 @@ REPLICAS = ("n1", "n2")
 ADDRESSES = {"n1": "192.168.10.1", "n2": "192.168.10.2", "router": "192.168.10.254", "w1": "203.0.113.10"}
 VIRTUAL_IP = "192.168.10.100"
 NAT_TIMEOUT_SECONDS = 60
-# A packet that would wait longer is dropped.
-QUEUE_SECONDS = 1.0
+# Another address in the data center, from which the site downloads.
+REGISTRY = ("203.0.113.20", 8080)
+REGISTRY_SERVER = f"""
+import contextlib, socket
+server = socket.create_server({REGISTRY})
+print("listening", flush=True)
+connection, _ = server.accept()
+# Unlike BBR, it fills any queue.
+connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+with contextlib.suppress(OSError):
+    while True:
+        connection.sendall(bytes(65536))
+"""
 
 TUNSETIFF = 0x400454CA
 IFF_TUN = 0x0001
@@ -43,6 +59,8 @@ class Quality:
     loss: float = 0.0
     # Larger packets are dropped without an ICMP error.
     mtu: int = 1500
+    # A packet that would wait longer is dropped.
+    queue_seconds: float = 1.0
 
 
 OUTAGE = Quality(loss=1.0)
@@ -77,7 +95,7 @@ class MobileLink:
 
         quality = self.quality
         start = max(self.loop.time(), self.busy_until[source])
-        is_queue_full = start - self.loop.time() > QUEUE_SECONDS
+        is_queue_full = start - self.loop.time() > quality.queue_seconds
         if is_queue_full or len(packet) > quality.mtu or self.random.random() < quality.loss:
             return
         self.busy_until[source] = start + 8 * len(packet) / quality.bits_per_second
@@ -103,6 +121,8 @@ class Network:
             host.take(device)
             host.ip(f"link set {device} addrgenmode none", f"link set {device} up")
         witness.ip(f"address add {ADDRESSES['w1']}/24 dev internet")
+        witness.ip(f"address add {REGISTRY[0]}/24 dev internet")
+        ip(f"route add {REGISTRY[0]} via {ADDRESSES['router']}")
         self.reconnect("203.0.113.101")
         self.configure_router("ipv4/ip_forward", 1)
 
@@ -121,6 +141,29 @@ class Network:
         """Replaces the router's public address, which makes the kernel forget all mappings."""
         self.router.ip("address flush dev mobile")
         self.router.ip(f"address add {public_address}/24 dev mobile")
+
+    @contextlib.contextmanager
+    def download(self) -> Iterator[None]:
+        """Runs one endless download to the site, like an image pull."""
+        command = [*self.hosts["w1"].prefix, sys.executable, "-c", REGISTRY_SERVER]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+            assert server.stdout and server.stdout.readline(), "the registry doesn't listen"
+            connection = socket.create_connection(REGISTRY)
+
+            def discard() -> None:
+                with contextlib.suppress(OSError):
+                    while connection.recv(65536):
+                        pass
+
+            reader = threading.Thread(target=discard, daemon=True)
+            reader.start()
+            try:
+                yield
+                assert reader.is_alive(), "the download has ended early"
+            finally:
+                server.kill()
+                connection.shutdown(socket.SHUT_RDWR)
+                connection.close()
 
     def set_plugged(self, machine: str, is_plugged: bool) -> None:
         ip(f"link set dev {machine} {'master switch' if is_plugged else 'nomaster'}")

@@ -3,11 +3,17 @@
 import base64
 import json
 import random
+import re
+import shutil
+import signal
+import textwrap
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from pathlib import Path
 
-from network import OUTAGE, REPLICAS, VIRTUAL_IP, Quality
+from network import ADDRESSES, OUTAGE, REPLICAS, VIRTUAL_IP, Quality
 from shop import Shop, other, wait_until
 
 from tests.harness.api import CONFIG_MAPS
@@ -16,6 +22,15 @@ MAX_MEGABYTES_PER_DAY = 20
 MAX_FAILOVER_SECONDS = 2
 # How long the site may take to notice that the uplink has changed.
 HEALING_SECONDS = 60
+# How long a write may take on a slow link.
+RESUME_SECONDS = 30
+# How long a replica that has booted waits for the other one.
+BOOT_WAIT_SECONDS = 120
+DEEP_QUEUES = {
+    "1 Mbit/s with a 2 s queue": Quality(bits_per_second=1_000_000, queue_seconds=2),
+    "128 kbit/s with a 1 s queue": Quality(),
+}
+MANUAL = Path(__file__).resolve().parents[3] / "docs/getting-started/remote-witness.md"
 
 
 def repeat(action: Callable[[], object], seconds: float, pause: float) -> float:
@@ -122,6 +137,152 @@ def bad_link(shop: Shop) -> None:
     assert shop.metric("n1", "kontiki_raft_term") == term, "there was an election"
 
 
+def write_every_three_seconds(shop: Shop, machine: str, circumstance: str, count: int = 30) -> None:
+    """Starts writes regardless of the earlier ones. After the first success, the leader must stay."""
+    terms = []
+
+    def write() -> float | None:
+        start = time.monotonic()
+        if not shop.write(machine, timeout=RESUME_SECONDS):
+            return None
+        terms.append(shop.metric(machine, "kontiki_raft_term"))
+        return time.monotonic() - start
+
+    with ThreadPoolExecutor(count) as pool:
+        writes = []
+        for _ in range(count):
+            writes.append(pool.submit(write))
+            time.sleep(3)
+    durations = [seconds for write in writes if (seconds := write.result()) is not None and seconds <= RESUME_SECONDS]
+    shop.report(f"failed writes {circumstance}", count - len(durations), f"of {count}", 1)
+    shop.report("the median write", sorted(durations)[len(durations) // 2], "s")
+    shop.report("the slowest write", max(durations), "s")
+    shop.report("later elections", max(terms) - min(terms), "", 0)
+
+
+def congestion(shop: Shop) -> None:
+    """the leader stays and commits if a download fills the modem's queue as the follower dies"""
+    for name, quality in DEEP_QUEUES.items():
+        shop.link.quality = quality
+        leader = shop.leader()
+        term = shop.metric(leader, "kontiki_raft_term")
+        with shop.network.download():
+            time.sleep(3)
+            shop.power_off(other(leader))
+            write_every_three_seconds(shop, leader, f"at {name}")
+        assert shop.metric(leader, "kontiki_raft_term") == term, "there was an election"
+        shop.boot(other(leader))
+        shop.settle()
+
+
+def busy_failover(shop: Shop) -> None:
+    """the follower takes over and commits while a download fills the modem's queue"""
+    for name, quality in DEEP_QUEUES.items():
+        shop.link.quality = quality
+        with shop.network.download():
+            time.sleep(30)
+            leader = shop.leader()
+            shop.power_off(leader)
+            write_every_three_seconds(shop, other(leader), f"at {name}")
+        shop.boot(leader)
+        shop.settle()
+
+
+def delay(shop: Shop) -> None:
+    """with one replica down, writes resume after round trips suddenly take seconds, and after the NAT forgets them"""
+    leader = shop.leader()
+    shop.power_off(other(leader))
+
+    def report_pause(circumstance: str) -> None:
+        seconds = wait_until("writes resume", lambda: shop.write(leader, timeout=RESUME_SECONDS))
+        shop.report(f"first write {circumstance}", seconds, "s", RESUME_SECONDS)
+
+    for seconds in (5, 3):
+        shop.link.quality = Quality()
+        wait_until("writes are fast", lambda: shop.write(leader, timeout=1))
+        time.sleep(5)
+        shop.link.quality = Quality(round_trip_seconds=seconds)
+        report_pause(f"with round trips of {seconds} s")
+        write_every_three_seconds(shop, leader, "afterward", count=10)
+
+    shop.link.quality = Quality(round_trip_seconds=2)
+    shop.network.reconnect("203.0.113.102")
+    report_pause("from a new public address, with round trips of 2 s")
+    shop.link.quality = Quality()
+    shop.boot(other(leader))
+
+
+def priority(shop: Shop) -> None:
+    """with the manual's commands on the router, a download doesn't delay a failover"""
+    commands = re.search(r"^    prioritize\(\) \{\n(?:    .*\n)+", MANUAL.read_text(), re.MULTILINE)
+    assert commands, "the manual has no such commands"
+    shop.link.quality = Quality(bits_per_second=1_000_000, queue_seconds=2)
+    settings = f"witness={ADDRESSES['w1']} wan=mobile lan=eth0 up=900 down=900\n"
+    shop.network.router.sh(settings + textwrap.dedent(commands[0]))
+
+    with shop.network.download():
+        billed = shop.link.billed_bytes
+        time.sleep(30)
+        assert shop.link.billed_bytes - billed > 30 * 700_000 / 8, "the download doesn't get the spare capacity"
+        shop.admin("n1", "status --check")
+        leader = shop.leader()
+        start = time.monotonic()
+        shop.power_off(leader)
+        wait_until("writes resume", lambda: shop.write(other(leader)))
+        shop.report("loss of the leader", time.monotonic() - start, "s", MAX_FAILOVER_SECONDS)
+        shop.report("the slowest write", repeat(lambda: shop.write(other(leader)), 30, pause=1), "s", 1)
+    shop.boot(leader)
+
+
+def throttle(shop: Shop) -> None:
+    """the plain status notices a slow link by its keepalives, and states the time of its oldest evidence"""
+    assert not shop.options.awake, "this needs a sleeping witness"
+
+    def survives() -> bool:
+        return bool(shop.status()["survives"]["machineLoss"]["answer"] == "yes")
+
+    checked = time.time()
+    time.sleep(HEALING_SECONDS)
+    as_of = datetime.strptime(shop.status()["sleepingWitness"]["readyAsOf"], "%Y-%m-%dT%H:%M:%S%z").timestamp()
+    assert as_of < checked + 10, "the status hides the age of the speed test"
+
+    for name, quality in {
+        "16 kbit/s": Quality(bits_per_second=16_000),
+        "0.9 s": Quality(round_trip_seconds=0.9),
+    }.items():
+        assert survives()
+        shop.link.quality = quality
+        shop.report(f"noticing {name}", wait_until("the status says no", lambda: not survives(), pause=2), "s", 60)
+        shop.link.quality = Quality()
+        shop.report("noticing the recovery", wait_until("the status says yes", survives, pause=2), "s", 60)
+        time.sleep(30)
+
+
+def power_cut(shop: Shop) -> None:
+    """a replica whose drive has lost the last writes boots first, and waits for the other one"""
+    assert not shop.options.awake, "this needs a sleeping witness"
+    # Leaves the leader's next keepalive until after the power cut.
+    time.sleep(5)
+    lossy = shop.leader()
+    process = shop.processes[lossy][0]
+    process.send_signal(signal.SIGSTOP)
+    shutil.copytree(lossy, "image")
+    process.send_signal(signal.SIGCONT)
+    assert all(shop.write(lossy) for _ in range(3))
+    for machine in REPLICAS:
+        shop.network.set_plugged(machine, False)
+    for machine in REPLICAS:
+        shop.power_off(machine)
+    shutil.rmtree(lossy)
+    shutil.move("image", lossy)
+
+    shop.boot(lossy)
+    repeat(lambda: not shop.write(lossy, timeout=2), BOOT_WAIT_SECONDS - 20, pause=1)
+    assert "waiting to compare logs" in Path(f"{lossy}.log").read_text()
+    assert "waits up to two minutes" in shop.try_admin(lossy, "status").stdout
+    shop.boot(other(lossy))
+
+
 def verdicts(shop: Shop) -> None:
     """the checks fail as soon as a failover would, although the last keepalive has succeeded"""
 
@@ -197,7 +358,8 @@ def swap(shop: Shop) -> None:
     shop.network.reconnect("203.0.113.102")
 
     shop.boot("n2")
-    shop.report("first write after missing 100 kB", wait_until("writes resume", lambda: shop.write("n2")), "s")
+    seconds = wait_until("writes resume", lambda: shop.write("n2"), BOOT_WAIT_SECONDS + HEALING_SECONDS)
+    shop.report("first write after missing 100 kB", seconds, "s")
     assert not shop.lost_writes("n2")
     shop.boot("n1")
 
@@ -273,5 +435,21 @@ def recovery(shop: Shop) -> None:
 
 SCENARIOS: dict[str, Callable[[Shop], None]] = {
     scenario.__name__.replace("_", "-"): scenario
-    for scenario in (traffic, failover, outage, bad_link, verdicts, split, swap, large_writes, recovery)
+    for scenario in (
+        traffic,
+        failover,
+        outage,
+        bad_link,
+        congestion,
+        busy_failover,
+        delay,
+        priority,
+        throttle,
+        power_cut,
+        verdicts,
+        split,
+        swap,
+        large_writes,
+        recovery,
+    )
 }

@@ -34,6 +34,10 @@ impl Connection for FakeConnection {
         self.0.lock().is_none()
     }
 
+    fn received(&self) -> u64 {
+        0
+    }
+
     fn abort(&self) {}
 
     fn send(&self, _: &'static str, _: Option<Trace>, _: Body) -> BoxFuture<'_, Result<Response<Body>, PeerError>> {
@@ -50,7 +54,7 @@ fn connection(label: &str, body: Option<Body>) -> Dialed {
 }
 
 impl Transport for FakeTransport {
-    fn connect<'a>(&'a self, _: &'a str, _: Duration, _: OnClose) -> BoxFuture<'a, Result<Dialed, String>> {
+    fn connect<'a>(&'a self, _: &'a str, _: OnClose) -> BoxFuture<'a, Result<Dialed, String>> {
         match *self.dial.lock() {
             Dial::Works => ready(Ok(connection("dialed", None))).boxed(),
             Dial::IsRefused => ready(Err("refused".into())).boxed(),
@@ -70,7 +74,6 @@ impl Transport for FakeTransport {
         &'a self,
         ticket: Ticket,
         _: &'a str,
-        _: Duration,
         _: Option<&'a PeerTls>,
         _: OnClose,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
@@ -102,7 +105,7 @@ fn redeem(dialer: &Dialer, tickets: Body) -> OfferGuard {
 /// How an attempt to reach replica 1 ends, and how long it takes.
 async fn attempt(dialer: &Dialer) -> (String, Duration) {
     let began = Instant::now();
-    let result = timeout(LIMIT, dialer.connect("lan", LIMIT, Box::new(drop))).await.unwrap();
+    let result = timeout(LIMIT, dialer.connect("lan", Box::new(drop))).await.unwrap();
     (result.map_or_else(|error| error, |dialed| dialed.address), began.elapsed())
 }
 

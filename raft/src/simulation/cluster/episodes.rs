@@ -6,9 +6,13 @@
 //! | The site survives what a witness on its LAN survives. | `lose_box`, `swap_boxes`, `roll_back`, `split_lan` |
 //! | No state of the uplink delays a write or causes an election. | `disturb_uplink` |
 //! | The witness is called ready only if a failover would be prompt. | `test_status`, which then cuts a box's power |
+//! | A slow link isn't taken for a dead one. | `congestion` |
+//! | A box whose drive has lost writes doesn't win through a sleeping witness. | `boots` |
 //!
 //! The checks see only what a client or an operator sees. The replicas, or *boxes*, are machines 0 and 1.
 
+mod boots;
+mod congestion;
 mod joins;
 mod steps;
 mod tests;

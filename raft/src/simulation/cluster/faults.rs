@@ -29,6 +29,10 @@ pub(super) enum Fault {
     Storm,
     /// The uplink carries only this many kilobits per second.
     Throttle(u64),
+    /// The uplink's round trip takes this long.
+    Delay(u64),
+    /// A download fills the modem's buffer.
+    Download,
 }
 
 impl Cluster {
@@ -175,6 +179,11 @@ impl Cluster {
                 let throttle = |uplink| if on { Uplink { kilobits_per_second, ..uplink } } else { uplink };
                 self.network.set_uplink(self.plan.site.uplink.map(throttle));
             }
+            Fault::Delay(round_trip) => {
+                let delay = |uplink| if on { Uplink { round_trip, ..uplink } } else { uplink };
+                self.network.set_uplink(self.plan.site.uplink.map(delay));
+            }
+            Fault::Download => self.network.set_download(on),
         }
     }
 

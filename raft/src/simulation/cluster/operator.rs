@@ -87,6 +87,11 @@ impl Cluster {
     /// Copies a machine's disk. The machine crashes for that, and restarts at once.
     pub(super) fn take_image(&mut self, at: usize) -> Image {
         self.crash(at, 0);
+        self.copy_disk(at)
+    }
+
+    /// The disk as it is at this moment, even if the machine runs.
+    pub(super) fn copy_disk(&mut self, at: usize) -> Image {
         let config = Config { data_dir: self.fresh_dir(), ..self.nodes[at].config.clone() };
         copy(&self.nodes[at].config.data_dir, &config.data_dir);
         Image { at, config }

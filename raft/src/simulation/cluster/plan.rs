@@ -63,6 +63,10 @@ impl Field {
     pub(in crate::simulation) const NONE: Field =
         Field { round_trip: 0, loss: 0.0, sync: 1, stalls: false, starved: false };
 
+    pub(super) fn distant(round_trip: u64) -> Field {
+        Field { round_trip, ..Field::NONE }
+    }
+
     pub(super) fn draw(rng: &mut StdRng) -> Field {
         Field {
             round_trip: [0, 150, 600][rng.random_range(0..3)],

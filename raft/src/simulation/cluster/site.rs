@@ -55,7 +55,7 @@ impl Site {
         let uplink = Uplink {
             round_trip: [20, 80, 300][rng.random_range(0..3)],
             kilobits_per_second: [64, 128, 2000][rng.random_range(0..3)],
-            buffer: [20, 100, 500][rng.random_range(0..3)],
+            buffer: [20, 100, 500, 2000][rng.random_range(0..4)],
         };
         Site { uplink: site.uplink.and(Some(uplink)), upgrades: rng.random_bool(0.15), ..site }
     }
@@ -105,7 +105,7 @@ impl Cluster {
     pub(super) fn site_fault(&mut self) -> u64 {
         let now = self.network.now();
         let until = now + self.rng.random_range(100..2500);
-        let kind = self.rng.random_range(0..6);
+        let kind = self.rng.random_range(0..8);
         self.network.note(("site fault", kind));
         tracing::info!(now, kind, until, "site fault");
         match kind {
@@ -114,6 +114,12 @@ impl Cluster {
             2 => self.begin(until, Fault::Throttle(0)),
             3 => self.begin(until, Fault::Throttle(16)),
             4 => self.begin_replacement(),
+            // These two outlast the next few faults.
+            5 => self.begin(until + 5_000, Fault::Download),
+            6 => {
+                let round_trip = self.rng.random_range(500..=5_000);
+                self.begin(until + 2_000, Fault::Delay(round_trip));
+            }
             // As a key rotation does.
             _ => {
                 for (replica, runtime) in self.running_replicas() {

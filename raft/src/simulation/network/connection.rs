@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 use super::uplink::PACKET_BYTES;
 use super::{Message, Network};
+use crate::model::link::GIVE_UP_TIME;
 use crate::model::types::Batch;
 use crate::peer::message::{
     APPEND_STREAM, CALLBACKS, CHECK, KEEPALIVE, PACED_APPENDS, PACED_PROPOSE, PACED_SNAPSHOT, PROPOSE, PULSES,
@@ -44,8 +45,6 @@ const NEW_ROUTES: [&str; 10] =
 
 /// The bandwidth of a stream that doesn't cross an uplink.
 const BYTES_PER_MILLISECOND: usize = 2000;
-/// How long a connection waits for an answer before it sends a ping.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How many unsent packets a connection buffers before its streams have to wait.
 const SEND_BUFFER_PACKETS: usize = 200;
 
@@ -105,13 +104,12 @@ pub(super) fn open(
     from: usize,
     (to, generation): (usize, u64),
     address: &str,
-    ping_timeout: Duration,
     ended: OnClose,
 ) -> Dialed {
     let mut state = network.0.lock();
     state.sent += 1;
     let ended = Mutex::new(Some(ended));
-    let wire = Arc::new(Wire { id: state.sent, from, to, ended, ping_timeout, ..Wire::default() });
+    let wire = Arc::new(Wire { id: state.sent, from, to, ended, ..Wire::default() });
     state.wires.push(Arc::downgrade(&wire));
     let caller = Arc::new(Caller::new(state.subjects[from].clone()));
     let link = Link { network: network.clone(), from, to, generation, caller, wire };
@@ -136,8 +134,8 @@ pub(super) struct Wire {
     ended: Mutex<Option<OnClose>>,
     /// A dead connection delivers nothing, and reports no error.
     pub(super) is_dead: AtomicBool,
-    /// The timeout of a ping.
-    ping_timeout: Duration,
+    /// The number of answers and parts of streams that have arrived.
+    received: AtomicU64,
     aborted: watch::Sender<bool>,
     streams: Mutex<Vec<Weak<Stream>>>,
 }
@@ -170,7 +168,7 @@ impl Wire {
     }
 
     async fn miss_ping(&self) {
-        sleep(PING_INTERVAL + self.ping_timeout).await;
+        sleep(2 * GIVE_UP_TIME).await;
         self.fail();
     }
 
@@ -202,6 +200,10 @@ impl Connection for Link {
     fn is_closed(&self) -> bool {
         let has_restarted = self.network.generation(self.to) != self.generation;
         self.wire.ended.lock().is_none() || has_restarted && !self.wire.is_dead.load(Ordering::Relaxed)
+    }
+
+    fn received(&self) -> u64 {
+        self.wire.received.load(Ordering::Relaxed)
     }
 
     fn abort(&self) {
@@ -277,7 +279,9 @@ impl Link {
                     // A status has the size of real files, which RocksDB's threads change.
                     let content = digest((head.status, (path != STATUS).then_some(&bytes)));
                     let length = if path == STATUS { 0 } else { bytes.len() };
+                    let receiver = wire.clone();
                     let action = Box::new(move || {
+                        receiver.received.fetch_add(1, Ordering::Relaxed);
                         if let Some(reply) = reply.lock().take() {
                             // An error means that the caller has given up.
                             let _ = reply.send(Response::from_parts(head, full(bytes)));
@@ -401,9 +405,11 @@ impl Pipe {
             return pending().await;
         }
         let caller = self.caller.clone();
+        let wire = self.wire.clone();
         self.send_long("message", self.network.content(self.from, self.to, &data), data.len(), move || {
-            if let Some(caller) = caller {
-                caller.note_arrival(data.len());
+            match caller {
+                Some(caller) => caller.note_arrival(data.len()),
+                None => _ = wire.received.fetch_add(1, Ordering::Relaxed),
             }
             if let Some(feed) = &*feed.lock() {
                 // An error means that nobody reads any more.

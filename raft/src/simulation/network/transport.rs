@@ -4,18 +4,23 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use kontiki_raft_types::member::PeerTls;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::RecvError};
+use tokio::time::timeout;
 
 use super::{Filter, Message, Network, connection};
+use crate::model::link::DIAL_TIMEOUT;
 use crate::peer::transport::{Dialed, Handler, OnClose, Ticket, Transport};
 use crate::runtime::metrics::Metrics;
 
 /// What a TLS handshake sends in each direction. Only an uplink is slow enough for that to matter.
 const HANDSHAKE_BYTES: usize = 1200;
+/// How often an unanswered attempt to connect is repeated.
+const SYN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Receives the machine that presents a ticket, and its generation.
 pub(super) type AwaitedCallback = oneshot::Sender<(usize, u64)>;
@@ -29,6 +34,20 @@ pub(super) struct SimulatedTransport {
 impl SimulatedTransport {
     /// Opens a TCP connection, and returns the machine at the address with its generation.
     async fn dial(&self, address: &str) -> Result<(usize, u64), String> {
+        let dial = async {
+            let mut attempts = FuturesUnordered::new();
+            loop {
+                attempts.push(self.send_syn(address));
+                if let Ok(Some(result)) = timeout(SYN_INTERVAL, attempts.next()).await {
+                    return result;
+                }
+            }
+        };
+        timeout(DIAL_TIMEOUT, dial).await.map_err(|_| format!("timed out connecting to {address}"))?
+    }
+
+    /// Never returns if a packet is lost.
+    async fn send_syn(&self, address: &str) -> Result<(usize, u64), String> {
         let from = self.at;
         let (to, is_dropped) = {
             let state = self.network.0.lock();
@@ -44,20 +63,21 @@ impl SimulatedTransport {
         if is_dropped {
             return pending().await;
         }
-        let generation = self.round_trip(to, 0).await.ok_or_else(|| format!("{address} refuses"))?;
-        Ok((to, generation))
+        let Ok(generation) = self.round_trip(to, 0).await else { return pending().await };
+        Ok((to, generation.ok_or_else(|| format!("{address} refuses"))?))
     }
 
     async fn handshake(&self, to: usize) -> Result<(), String> {
         let crosses_uplink = self.network.0.lock().bottleneck(self.at, to).is_some();
         if crosses_uplink {
-            self.round_trip(to, HANDSHAKE_BYTES).await.ok_or("the handshake has failed")?;
+            self.round_trip(to, HANDSHAKE_BYTES).await.ok().flatten().ok_or("the handshake has failed")?;
         }
         Ok(())
     }
 
-    /// Exchanges a message of this size with a machine, and returns its generation if it listens.
-    async fn round_trip(&self, to: usize, bytes: usize) -> Option<u64> {
+    /// Exchanges a message of this size with a machine, and returns its generation if it listens. Fails if
+    /// the message is lost.
+    async fn round_trip(&self, to: usize, bytes: usize) -> Result<Option<u64>, RecvError> {
         let from = self.at;
         let network = self.network.clone();
         let (reply, answer) = oneshot::channel();
@@ -76,21 +96,16 @@ impl SimulatedTransport {
             None,
             bytes,
         );
-        answer.await.ok().flatten()
+        answer.await
     }
 }
 
 impl Transport for SimulatedTransport {
-    fn connect<'a>(
-        &'a self,
-        address: &'a str,
-        ping_timeout: Duration,
-        ended: OnClose,
-    ) -> BoxFuture<'a, Result<Dialed, String>> {
+    fn connect<'a>(&'a self, address: &'a str, ended: OnClose) -> BoxFuture<'a, Result<Dialed, String>> {
         async move {
             let (to, generation) = self.dial(address).await?;
             self.handshake(to).await?;
-            Ok(connection::open(&self.network, self.at, (to, generation), address, ping_timeout, ended))
+            Ok(connection::open(&self.network, self.at, (to, generation), address, ended))
         }
         .boxed()
     }
@@ -114,7 +129,6 @@ impl Transport for SimulatedTransport {
         &'a self,
         ticket: Ticket,
         address: &'a str,
-        ping_timeout: Duration,
         _tls: Option<&'a PeerTls>,
         ended: OnClose,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
@@ -124,7 +138,7 @@ impl Transport for SimulatedTransport {
             let (to, generation) = presented.await.map_err(|_| "the ticket was issued twice")?;
             self.handshake(to).await?;
             self.network.0.lock().callbacks += 1;
-            Ok(connection::open(&self.network, self.at, (to, generation), address, ping_timeout, ended))
+            Ok(connection::open(&self.network, self.at, (to, generation), address, ended))
         }
         .boxed()
     }

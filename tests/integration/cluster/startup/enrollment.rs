@@ -121,6 +121,7 @@ fn enrolled_witness_that_was_wiped_gets_a_remedy_that_works() {
         let token = start_waiting(&mut n3, flags);
         n1.admin(&add(&n3, &token));
         wait_for_status(&n1, role);
+        assert!(!n3.log().contains("kontiki recover"), "a witness can't be recovered");
 
         n3.lose_disk();
         start_waiting(&mut n3, flags);

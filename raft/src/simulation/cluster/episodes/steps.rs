@@ -25,6 +25,8 @@ pub(super) enum Trouble {
     OneBoxHasNoRoute,
     Stall,
     Throttled,
+    Delayed,
+    Download,
     SomeMappingsDropped,
     NewPublicAddress,
     WitnessDown,
@@ -32,13 +34,15 @@ pub(super) enum Trouble {
     WitnessDiskSlow,
 }
 
-const TROUBLES: [Trouble; 11] = [
+const TROUBLES: [Trouble; 13] = [
     Trouble::Outage,
     Trouble::NothingLeaves,
     Trouble::NothingReturns,
     Trouble::OneBoxHasNoRoute,
     Trouble::Stall,
     Trouble::Throttled,
+    Trouble::Delayed,
+    Trouble::Download,
     Trouble::SomeMappingsDropped,
     Trouble::NewPublicAddress,
     Trouble::WitnessDown,
@@ -70,6 +74,11 @@ impl Cluster {
                 let rate = [8, 32, 64][self.rng.random_range(0..3)];
                 self.begin(u64::MAX, Fault::Throttle(rate));
             }
+            Trouble::Delayed => {
+                let round_trip = self.rng.random_range(1_000..=5_000);
+                self.begin(u64::MAX, Fault::Delay(round_trip));
+            }
+            Trouble::Download => self.begin(u64::MAX, Fault::Download),
             Trouble::SomeMappingsDropped => self.network.drop_mappings(0.4),
             Trouble::NewPublicAddress => self.network.drop_mappings(1.0),
             Trouble::WitnessDown => kill(self, WITNESS),
@@ -88,6 +97,12 @@ impl Cluster {
         }
     }
 
+    /// Stops a box without a last packet.
+    pub(super) fn cut_power(&mut self, at: usize) {
+        self.cut_off(at, &[1 - at, WITNESS]);
+        silence(self, at);
+    }
+
     /// Crashes a random box or cuts its power. The other must commit a write within `limit`.
     pub(super) fn fail_box(&mut self, limit: u64) -> Result<(), String> {
         let at = self.rng.random_range(0..WITNESS);
@@ -95,8 +110,7 @@ impl Cluster {
         let loses_power = self.rng.random();
         tracing::info!(now = self.network.now(), at, role, loses_power, "a box fails");
         if loses_power {
-            self.cut_off(at, &[1 - at, WITNESS]);
-            silence(self, at);
+            self.cut_power(at);
         } else {
             kill(self, at);
         }
@@ -140,7 +154,7 @@ impl Cluster {
         let period = Periods::of(&self.nodes[0].config.timing).keepalive;
         let is_outdated = |cluster: &Cluster, at| {
             let waited = Duration::from_millis(cluster.network.now() - began);
-            cluster.ask(at, Replica::witness_readiness).is_some_and(|readiness| readiness.age >= waited)
+            cluster.ask(at, Replica::keepalive_age).is_some_and(|age| age >= waited)
         };
         while (0..WITNESS).any(|at| is_outdated(self, at)) {
             if self.network.now() >= began + period.as_millis() as u64 + RECOVERY_MILLIS {

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::{EPISODES, Episode, FAILOVER_MILLIS, REPORT_MILLIS, SMALL_BYTES, Trouble, WITNESS};
 use crate::model::config::Timing;
 use crate::replica::Replica;
-use crate::simulation::cluster::failover::{check, kill};
+use crate::simulation::cluster::failover::{self, check, kill};
 use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::Site;
 use crate::simulation::cluster::{Cluster, Fault, Node, Plan, RECOVERY_MILLIS, calm};
@@ -49,6 +49,12 @@ fn lose_follower_as_uplink_returns(cluster: &mut Cluster) -> Result<(), String> 
     cluster.until("the leader reaches the witness", reaches_witness)?;
     kill(cluster, 1 - leader);
     cluster.expect_no_election(|cluster| cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS).map(drop))
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn both_connections_heal_after_an_outage() {
+    (0..MAX_SEEDS_PER_BUG).for_each(|seed| check(play(Site::NAT, seed, None, lose_follower_as_uplink_returns)));
 }
 
 /// At this rate, heartbeats and probes alone fill the modem's buffer.
@@ -143,6 +149,21 @@ fn congested_uplink_passes_the_check_only_if_a_failover_is_prompt() {
     }
 }
 
+/// A firewall drops new connections to the leader, but callbacks keep the witness working with it.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn leader_that_only_callbacks_reach_gives_way() {
+    check(failover::play(
+        || Plan { has_witness: true, site: Site::NAT, ..calm() },
+        None,
+        |cluster| {
+            let leader = cluster.leader();
+            cluster.inject_fault(leader, LastingFault::CannotBeCalled, &[1 - leader]);
+            cluster.write(1 - leader, SMALL_BYTES, 2 * FAILOVER_MILLIS).map(drop)
+        },
+    ));
+}
+
 #[test]
 fn leader_whose_large_packets_reach_only_the_witness_gives_way() {
     let episode: Episode = |cluster| {
@@ -216,14 +237,13 @@ fn failover_is_prompt_a_minute_after_a_long_outage() {
 #[ignore = "slow: tests/nightly seeds"]
 fn planted_bugs_are_detected() {
     let upgrading = Site { upgrades: true, ..Site::SLOW };
-    let bugs: [(Bug, Site, Episode, &str); 16] = [
+    let bugs: [(Bug, Site, Episode, &str); 15] = [
         (Bug::SkipsOneEntryTooFar, Site::SLOW, Cluster::slow_down_disk, "has fsynced only"),
         (Bug::SkipsWhatAReplicaLacks, Site::SLOW, Cluster::swap_boxes, "has fsynced only"),
         (Bug::SkipsInJointConfiguration, Site::SLOW, Cluster::replace_any_member, "voters change"),
         (Bug::SkipsBelowFeatureLevel, upgrading, Cluster::upgrade_members, "at feature level"),
         (Bug::NeverSkips, Site::SLEEP, lose_follower, "a write takes"),
         (Bug::RestartsSlowTransfers, Site::SLOW, Cluster::send_large_entry, "a write"),
-        (Bug::KeepsBulkConnectionAfterOutage, Site::NAT, lose_follower_as_uplink_returns, "a write takes"),
         (Bug::NeverCallsBack, Site::NAT, Cluster::swap_boxes, "unreachable from n3"),
         (Bug::UsesStaleOffers, Site::NAT, Cluster::lose_box_after_outage, "doesn't heal"),
         (Bug::NeverWakes, Site::SLEEP, lose_follower, "a write takes"),

@@ -1,0 +1,127 @@
+//! Fixed episodes in which boxes boot while the witness has the sleep option.
+
+use super::tests::play;
+use super::{Episode, FAILOVER_MILLIS, SMALL_BYTES, WITNESS};
+use crate::simulation::cluster::failover::{check, kill};
+use crate::simulation::cluster::site::{SHORT_AUDIT, Site};
+use crate::simulation::cluster::{Cluster, RECOVERY_MILLIS};
+
+/// How long a booted box waits for the other one, in milliseconds.
+const BOOT_WAIT_MILLIS: u64 = 24 * SHORT_AUDIT.as_millis() as u64;
+/// How long a box takes to start, connect and win an election.
+const START_MILLIS: u64 = 2 * FAILOVER_MILLIS;
+
+impl Cluster {
+    /// Cuts the site's power right after some writes, which the drive of box `lossy` loses. Returns their revision.
+    fn lose_last_writes(&mut self, lossy: usize) -> Result<u64, String> {
+        self.until_keepalive()?;
+        self.run_for(500)?;
+        let image = self.copy_disk(lossy);
+        let mut revision = 0;
+        for _ in 0..3 {
+            revision = self.write(self.leader(), SMALL_BYTES, FAILOVER_MILLIS)?;
+        }
+        (0..WITNESS).for_each(|at| kill(self, at));
+        self.install(lossy, &image);
+        Ok(revision)
+    }
+
+    fn boot_lossy_box_first(&mut self, lossy: usize) -> Result<(), String> {
+        let revision = self.lose_last_writes(lossy)?;
+        self.switch_on(lossy);
+        self.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS - 2_000)?;
+        self.heal();
+        self.write(lossy, SMALL_BYTES, START_MILLIS)?;
+        self.expect_no_stale_read(lossy, revision, FAILOVER_MILLIS)
+    }
+}
+
+fn play_seeds(episode: Episode) {
+    (0..3).for_each(|seed| check(play(Site::SLEEP, seed, None, episode)));
+}
+
+#[test]
+fn box_that_has_lost_writes_waits_for_the_other() {
+    check(play(Site::SLEEP, 0, None, |cluster| cluster.boot_lossy_box_first(cluster.leader())));
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn follower_that_has_lost_writes_waits_for_the_other() {
+    play_seeds(|cluster| cluster.boot_lossy_box_first(1 - cluster.leader()));
+}
+
+/// The intact box can't win, because its disk hangs.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn shorter_log_never_wins_while_both_boxes_answer() {
+    play_seeds(|cluster| {
+        let lossy = cluster.leader();
+        let intact = 1 - lossy;
+        let revision = cluster.lose_last_writes(lossy)?;
+        cluster.nodes[intact].wakes_at = 0;
+        cluster.cut_off(intact, &[WITNESS]);
+        cluster.run_for(1_000)?;
+        let hang = 2 * BOOT_WAIT_MILLIS;
+        cluster.nodes[intact].host.disk.stall.store(hang, std::sync::atomic::Ordering::Relaxed);
+        cluster.run_for(3_000)?;
+
+        cluster.switch_on(lossy);
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS + START_MILLIS)?;
+        cluster.heal();
+        cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS)?;
+        cluster.expect_no_stale_read(lossy, revision, FAILOVER_MILLIS)
+    });
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn lone_box_serves_after_the_wait() {
+    play_seeds(|cluster| {
+        (0..WITNESS).for_each(|at| kill(cluster, at));
+        cluster.nodes[0].wakes_at = 0;
+        cluster.write(0, SMALL_BYTES, BOOT_WAIT_MILLIS + START_MILLIS).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn survivor_of_a_failover_does_not_wait_after_a_restart() {
+    fn restart(cluster: &mut Cluster, survivor: usize) -> Result<(), String> {
+        // During the first rehearsal, the leader commits with the witness before it misses its follower.
+        cluster.run_for(4_000)?;
+        cluster.until_healthy()?;
+        cluster.cut_power(1 - survivor);
+        for limit in [FAILOVER_MILLIS, START_MILLIS, START_MILLIS] {
+            cluster.write(survivor, SMALL_BYTES, limit)?;
+            cluster.crash(survivor, 0);
+        }
+        Ok(())
+    }
+    play_seeds(|cluster| restart(cluster, cluster.leader()));
+    play_seeds(|cluster| restart(cluster, 1 - cluster.leader()));
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn box_that_has_compared_logs_does_not_wait() {
+    play_seeds(|cluster| {
+        (0..WITNESS).for_each(|at| cluster.crash(at, 0));
+        (0..WITNESS).try_for_each(|at| cluster.write(at, SMALL_BYTES, START_MILLIS).map(drop))?;
+        cluster.until_healthy()?;
+        cluster.fail_box(FAILOVER_MILLIS)
+    });
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn box_waits_again_once_the_other_has_returned() {
+    play_seeds(|cluster| {
+        let survivor = 1 - cluster.leader();
+        kill(cluster, 1 - survivor);
+        cluster.write(survivor, SMALL_BYTES, FAILOVER_MILLIS)?;
+        cluster.heal();
+        cluster.until_healthy()?;
+        cluster.boot_lossy_box_first(survivor)
+    });
+}
