@@ -140,8 +140,12 @@ impl Reports {
         let max_age = freshness.max_age();
         let sleeper = witness::member(replica);
         let sleeper_id = sleeper.as_ref().map(|info| info.id);
+        // On a faulty link, the report could take the rest of a command's time. The periodic fetch still tries.
+        let is_unready = replica.witness_readiness().is_some_and(|readiness| readiness.problem.is_some());
+        let would_delay_operator = is_unready && matches!(freshness, Freshness::Now);
         let is_sleeper_wanted = sleeper.is_some_and(|info| {
             witness::known_outage(replica, &info).is_none()
+                && !would_delay_operator
                 && (Freshness::includes_witness(max_age) || self.is_due(info.id))
         });
         let wanted: Vec<NodeId> = members.filter(|id| Some(*id) != sleeper_id || is_sleeper_wanted).collect();

@@ -305,6 +305,8 @@ def verdicts(shop: Shop) -> None:
     for quality in (Quality(bits_per_second=32_000), Quality(round_trip_seconds=1.5)):
         shop.link.quality = quality
         assert_unsafe()
+        time.sleep(5)
+        assert shop.status()["survives"]["machineLoss"]["answer"] == "no", "a keepalive has refuted the speed test"
         shop.link.quality = Quality()
         shop.settle()
 

@@ -62,15 +62,23 @@ impl Uplink {
     /// Renews the evidence with a keepalive and a rehearsal.
     async fn contact_sleeper(&self, witness: NodeId) {
         let peers = &self.route.peers;
+        let mut is_rehearsing = false;
         let test = async {
             peers.retry(witness);
             if self.keepalive(witness, Wait::Replacement).await {
+                is_rehearsing = true;
                 self.rehearse(witness).await;
             }
             Ok(())
         };
-        if let Some(problem) = self.share_contact(witness, test).await {
-            self.record(|evidence| evidence.record_keepalive(peers.process_of(witness), Err(problem)));
+        let Some(too_late) = self.share_contact(witness, test).await else { return };
+
+        // A rehearsal that takes too long has failed, and the next keepalive must not refute that.
+        let process = peers.process_of(witness);
+        if is_rehearsing {
+            self.record(|evidence| evidence.record_rehearsal(process, Err(too_late)));
+        } else {
+            self.record(|evidence| evidence.record_keepalive(process, Err(too_late)));
         }
     }
 
