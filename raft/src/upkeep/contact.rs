@@ -148,13 +148,17 @@ fn explain_wait(peers: &Peers) {
     let local = peers.local();
     let has_witness = peers.ids().into_iter().any(|id| is_witness(id) && peers.is_connected(id));
     let witness_can_help = has_witness && !local.retention.stranded().contains(&local.hello.node);
+    let replica_can_help = peers.replicas().into_iter().any(|id| peers.is_connected(id));
+    // After a boot, connections to members that run can take several seconds.
+    let has_had_time = local.uptime.elapsed() >= ADVICE_INTERVAL;
+    let is_on_its_own = has_had_time && !witness_can_help && !replica_can_help;
     if witness_can_help && local.sleep.is_log_in_doubt() {
         tracing::warn!(
             seconds = local.sleep.periods.boot_wait.saturating_sub(local.uptime.elapsed()).as_secs(),
             "waiting to compare logs with the other replica, because the witness may have slept through the last writes. \
              If that replica doesn't answer in time, this one continues with the witness"
         );
-    } else if !witness_can_help && let Some(lacking) = local.missing.newest_missing() {
+    } else if is_on_its_own && let Some(lacking) = local.missing.newest_missing() {
         tracing::error!(
             peer = lacking.peer,
             index = lacking.entry.index,

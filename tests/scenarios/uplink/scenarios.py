@@ -186,6 +186,7 @@ def busy_failover(shop: Shop) -> None:
             write_every_three_seconds(shop, other(leader), f"at {name}")
         shop.boot(leader)
         shop.settle()
+        assert "kontiki recover" not in Path(f"{leader}.log").read_text(), "an ordinary reboot needs no recovery"
 
 
 def delay(shop: Shop) -> None:
