@@ -5,57 +5,79 @@
 //!
 //! # Invariants
 //!
-//! - While its log is in doubt, a replica neither counts the witness's pre-vote nor grants it one. Elections among the
-//!   replicas don't wait, and favor the longer log.
-//! - After `Periods::boot_wait`, it disregards replicas that don't answer. It never disregards one that does.
+//! - While its log is in doubt, a replica helps no log to win through the witness that may be older than another replica's.
+//!   Elections among the replicas don't wait, and favor the longer log.
+//! - After `Periods::boot_wait`, it disregards replicas that don't answer. It never disregards one that does, whether
+//!   directly or through the witness.
 //! - The doubt ends once the log is as new as those of all other replicas, or as that of a replica that leads. It never
 //!   returns while the process runs.
 //! - A replica that depended on the witness when it stopped starts without doubt (`peer::sleep`).
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::route::Route;
 use crate::model::identity::is_witness;
-use crate::model::link::Wait;
-use crate::model::types::{LogId, NodeId, Vote};
+use crate::model::link::{GIVE_UP_TIME, PROBE_INTERVAL};
+use crate::model::types::{LogId, NodeId};
 
 /// Clones share the state.
 #[derive(Clone)]
 pub(super) struct BootCheck {
     route: Route,
     waits_until: Instant,
-    /// The last entry of each replica that has answered since this one started.
-    last_entries: Arc<Mutex<BTreeMap<NodeId, Option<LogId>>>>,
+    answers: Arc<Mutex<BTreeMap<NodeId, Answers>>>,
+}
+
+/// What another replica has answered since this one started.
+#[derive(Clone, Copy)]
+struct Answers {
+    /// Its last entry in the first answer. This replica's drive can't have lost any later one.
+    last_entry: Option<LogId>,
+    latest_at: Instant,
 }
 
 impl BootCheck {
     pub(super) fn new(route: Route) -> BootCheck {
         let waits_until = Instant::now() + route.peers.local().sleep.periods.boot_wait;
-        BootCheck { route, waits_until, last_entries: Arc::default() }
+        BootCheck { route, waits_until, answers: Arc::default() }
     }
 
-    pub(super) fn may_rely_on_witness(&self) -> bool {
-        let peers = &self.route.peers;
-        if !peers.local().sleep.is_log_in_doubt() {
+    /// Whether this replica and the witness may elect a candidate whose log ends with `last_entry`.
+    pub(super) fn permits(&self, last_entry: Option<LogId>) -> bool {
+        if !self.route.peers.local().sleep.is_log_in_doubt() {
             return true;
         }
-        let is_no_obstacle = |id| self.has_log_of(id) || !peers.is_connected(id);
-        Instant::now() >= self.waits_until && self.other_replicas().into_iter().flatten().all(is_no_obstacle)
+        let has_waited = Instant::now() >= self.waits_until;
+        let is_no_obstacle = |id| match self.answers.lock().get(&id) {
+            Some(answers) if last_entry >= answers.last_entry => true,
+            Some(answers) => has_waited && answers.latest_at.elapsed() > GIVE_UP_TIME,
+            None => has_waited,
+        };
+        self.other_replicas().map_or(has_waited, |others| others.into_iter().all(is_no_obstacle))
     }
 
     /// Compares logs until the doubt has ended.
     pub(super) async fn run(&self) {
-        let local = self.route.peers.local();
+        tokio::select! {
+            biased;
+            () = self.compare_logs() => {}
+            never = self.keep_asking_witness() => match never {},
+        }
+    }
+
+    async fn compare_logs(&self) {
+        let peers = &self.route.peers;
+        let local = peers.local();
         while local.sleep.is_log_in_doubt() {
             if let Some(others) = self.other_replicas() {
-                join_all(others.iter().map(|id| self.ask_for_last_entry(*id))).await;
+                join_all(others.iter().map(async |id| self.note(*id, peers.last_entry_of(*id).await))).await;
                 // The detector knows only leaders that were active since the start, unlike the stored vote.
                 let leader = local.detector.leader();
                 let has_log_of_leader = leader.is_some_and(|id| id == local.hello.node || self.has_log_of(id));
@@ -67,6 +89,17 @@ impl BootCheck {
         }
     }
 
+    /// The switch between the replicas may not survive the power cut, while both reach the witness.
+    async fn keep_asking_witness(&self) -> Infallible {
+        let peers = &self.route.peers;
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            for id in self.other_replicas().into_iter().flatten().filter(|id| !peers.is_connected(*id)) {
+                self.note(id, peers.last_entry_through_witness(id).await);
+            }
+        }
+    }
+
     /// The other voting replicas. `None` until Raft has reported the membership.
     fn other_replicas(&self) -> Option<Vec<NodeId>> {
         let members = self.route.raft.server_metrics().borrow_watched().membership_config.clone();
@@ -75,22 +108,14 @@ impl BootCheck {
         members.log_id().is_some().then(|| others.collect())
     }
 
-    /// A pre-vote changes nothing, and every release answers it with its last entry.
-    async fn ask_for_last_entry(&self, id: NodeId) {
-        let Route { log, peers, .. } = &self.route;
-        if self.last_entries.lock().contains_key(&id) || !peers.is_connected(id) {
-            return;
-        }
-        let local = peers.local();
-        let request = VoteRequest::new(Vote::new(0, local.hello.node), log.last());
-        let limit = local.measurements.limit(id, Wait::Request);
-        if let Ok(Some(answer)) = timeout(limit, peers.pre_vote(id, &request)).await {
-            self.last_entries.lock().insert(id, answer.last_log_id);
-        }
+    fn note(&self, id: NodeId, answer: Option<Option<LogId>>) {
+        let Some(last_entry) = answer else { return };
+        let latest_at = Instant::now();
+        self.answers.lock().entry(id).or_insert(Answers { last_entry, latest_at }).latest_at = latest_at;
     }
 
     fn has_log_of(&self, id: NodeId) -> bool {
-        let last_entry = self.last_entries.lock().get(&id).copied();
-        last_entry.is_some_and(|last_entry| self.route.log.last() >= last_entry)
+        let answers = self.answers.lock().get(&id).copied();
+        answers.is_some_and(|answers| self.route.log.last() >= answers.last_entry)
     }
 }

@@ -35,7 +35,8 @@ use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// For how long a replica lets others campaign first after it has failed as a leader.
+/// For how long a replica lets others campaign first after it has failed as a leader
+/// (`leader_that_has_given_way_does_not_win_again`).
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
 /// A leader with unstable links hands over after this many consecutive checks. By then, packet loss that affects the
 /// whole network has shown on the other members' links too.
@@ -52,7 +53,8 @@ pub(crate) struct Elections {
     /// live cluster needs time to connect and fence it.
     listens_until: Instant,
     /// Counts pre-vote requests from members that would vote for this replica: those with an older log, and a witness
-    /// with an equal one. Each such request makes this replica retry its own pre-votes at once.
+    /// with an equal one. Each such request makes this replica retry its own pre-votes at once
+    /// (`witness_that_notices_a_crash_late_delays_the_election_only_as_long`).
     invitations: Arc<watch::Sender<u64>>,
     /// When this replica last stepped down with [`Failure::NoQuorumWorks`].
     last_failure: Arc<Mutex<Option<Instant>>>,
@@ -257,7 +259,7 @@ impl Elections {
     /// Repeats pre-votes until a quorum agrees. The returned ballot keeps this replica from acknowledging any leader
     /// while it starts the election.
     async fn win_pre_vote(&self, membership: &Membership) -> Ballot<'_> {
-        let Route { raft, log, .. } = &self.route;
+        let raft = &self.route.raft;
         let began = Instant::now();
         loop {
             sleep_until(self.detector().promised_until()).await;
@@ -265,9 +267,7 @@ impl Elections {
             let is_voter = membership.voter_ids().any(|id| id == self.id())
                 || raft.metrics().borrow_watched().committed_membership_config.voter_ids().any(|id| id == self.id());
             if is_voter && self.may_lead() && began.elapsed() >= self.campaign_delay(membership) {
-                let term = log.vote().map_or(0, |vote| vote.leader_id.term);
-                let request = VoteRequest::new(Vote::new(term + 1, self.id()), log.last());
-                if !self.collect_pre_votes(&request, membership).await {
+                if !self.collect_pre_votes(membership).await {
                     continue;
                 }
                 // Raft's core has yet to choose the term, so the ballot names the highest possible candidate.
@@ -283,7 +283,7 @@ impl Elections {
     }
 
     /// How long this replica lets the others campaign first. A replica with a slower disk would otherwise ask for votes
-    /// after another has won, and depose it.
+    /// after another has won, and depose it (`slow_follower_neither_deposes_a_leader_nor_lengthens_timeouts`).
     fn campaign_delay(&self, membership: &Membership) -> Duration {
         let has_failed = self.last_failure.lock().is_some_and(|at| at.elapsed() < FAILURE_MEMORY);
         let conditions = self.route.peers.local().health.conditions();
@@ -299,13 +299,13 @@ impl Elections {
 
     /// Requests pre-votes until a quorum agrees, and returns false if the first agreement expires before that. Voters are
     /// asked concurrently, so that a silent one delays nothing.
-    async fn collect_pre_votes(&self, request: &VoteRequest<TypeConfig>, membership: &Membership) -> bool {
+    async fn collect_pre_votes(&self, membership: &Membership) -> bool {
         #[cfg(test)]
         if Host::has_bug(Bug::CampaignsAlone) {
             return true;
         }
         let others = membership.voter_ids().filter(|id| *id != self.id());
-        let mut asked: FuturesUnordered<_> = others.map(|id| self.ask_until_agreed(id, request)).collect();
+        let mut asked: FuturesUnordered<_> = others.map(|id| self.ask_until_agreed(id)).collect();
         let mut agreed = BTreeSet::new();
         let mut expires = None;
         // A sole voter needs no follower.
@@ -332,29 +332,44 @@ impl Elections {
 
     /// Returns the voter with its last entry. A late request is repeated but not abandoned, because the link may have
     /// become slow since it was last measured.
-    async fn ask_until_agreed(&self, id: NodeId, request: &VoteRequest<TypeConfig>) -> (NodeId, Option<LogId>) {
-        let counts = |answer: &VoteResponse<TypeConfig>| {
-            let is_needed = rules::counts_agreement(self.id(), request.last_log_id, answer.last_log_id);
-            #[cfg(test)]
-            let is_needed = is_needed && !self.ignores_its_log();
-            is_needed && agrees(request, answer) && self.may_ally_with(id)
-        };
-        let ask = || async { if self.may_ally_with(id) { self.route.peers.pre_vote(id, request).await } else { None } };
+    async fn ask_until_agreed(&self, id: NodeId) -> (NodeId, Option<LogId>) {
         let mut invitations = self.invitations.subscribe();
         let mut requests = FuturesUnordered::new();
+        #[cfg(test)]
+        let first_last_entry = self.route.log.last();
         loop {
-            requests.push(ask());
-            let Ok(answer) = timeout(PROBE_INTERVAL, requests.next()).await else { continue };
-            if let Some(answer) = answer.flatten().filter(counts) {
+            // The last entries of the old leader may reach the log after the suspicion has begun.
+            let last_entry = self.route.log.last();
+            #[cfg(test)]
+            let last_entry = if Host::has_bug(Bug::RepeatsOutdatedPreVote) { first_last_entry } else { last_entry };
+            requests.push(self.ask_for_agreement(id, last_entry));
+            let Ok(agreement) = timeout(PROBE_INTERVAL, requests.next()).await else { continue };
+            if let Some(answer) = agreement.flatten() {
                 return (id, answer.last_log_id);
             }
             drop(timeout(self.measurements().floors.heartbeat, invitations.changed()).await);
         }
     }
 
-    /// Whether this member may count the other's pre-vote, and grant it one.
-    fn may_ally_with(&self, id: NodeId) -> bool {
-        !is_witness(id) || self.boot_check.may_rely_on_witness()
+    /// Requests one pre-vote, and returns the answer if it counts as agreement.
+    async fn ask_for_agreement(&self, id: NodeId, last_entry: Option<LogId>) -> Option<VoteResponse<TypeConfig>> {
+        let Route { log, peers, .. } = &self.route;
+        if !self.may_ally_with(id, last_entry) {
+            return None;
+        }
+        let term = log.vote().map_or(0, |vote| vote.leader_id.term);
+        let request = VoteRequest::new(Vote::new(term + 1, self.id()), last_entry);
+        let answer = peers.pre_vote(id, &request).await?;
+
+        let is_needed = rules::counts_agreement(self.id(), last_entry, answer.last_log_id);
+        #[cfg(test)]
+        let is_needed = is_needed && !self.ignores_its_log();
+        (is_needed && agrees(&request, &answer) && self.may_ally_with(id, last_entry)).then_some(answer)
+    }
+
+    /// Whether this member may join the other in electing a candidate whose log ends with `last_entry`.
+    fn may_ally_with(&self, id: NodeId, last_entry: Option<LogId>) -> bool {
+        !is_witness(id) || self.boot_check.permits(last_entry)
     }
 
     /// Whether these peers and this replica are a quorum.
@@ -380,7 +395,7 @@ impl Elections {
         let is_sleeping_witness = self.route.peers.local().sleep.pauses(self.id());
         let suspects = shares_suspicion(self.detector().agrees(), is_sleeping_witness);
         let vote_granted = rules::agrees(request.last_log_id, last, suspects, is_blocked)
-            && self.may_ally_with(request.vote.leader_id.node_id);
+            && self.may_ally_with(request.vote.leader_id.node_id, request.last_log_id);
         VoteResponse { vote, vote_granted, last_log_id: last }
     }
 

@@ -22,12 +22,13 @@ use crate::model::identity::is_witness;
 use crate::model::link::{MAX_TIMEOUT, PROBE_INTERVAL};
 use crate::model::sleep::{Delays, SETTLE_TIME, WakeCause, is_late};
 use crate::model::types::{LogId, Membership, NodeId, TypeConfig, Vote};
-use crate::peer::health::{Activity, Health};
+use crate::peer::health::Health;
 use crate::peer::pulses::Pulses;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// How long bytes may arrive at a follower without completing an entry, unless its receipts show progress.
+/// How long a follower may acknowledge nothing, unless its receipts show progress. Probes find the cause much sooner, but
+/// the earliest releases don't answer them.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(120);
 /// A voter is reported once it has lacked an entry for this many of its timeouts, so that a hiccup raises no alarm.
 const TIMEOUTS_BEFORE_REPORT: u32 = 3;
@@ -49,14 +50,12 @@ struct FollowerTimers {
     unanswered: Duration,
     /// Time since the follower called this leader. Calls prove that the link also works in that direction.
     uncalled: Duration,
-    /// Time for which it has lacked entries and received nothing, excluding waits for its disk.
-    stalled: Duration,
     /// Time for which it has lacked entries and acknowledged none, excluding waits for its disk.
     unacknowledged: Duration,
     /// The index of its last acknowledged entry, as of the previous observation.
     matching: Option<u64>,
-    /// Its counters, as of the previous observation.
-    activity: Option<Activity>,
+    /// The number of its calls, as of the previous observation.
+    calls: Option<u64>,
     /// The entry by which replication lag is sampled. Once it is acknowledged, the leader's last entry replaces it.
     awaited_index: Option<u64>,
     /// Time for which the follower has lacked `awaited_index`.
@@ -78,24 +77,20 @@ struct Observation {
     last: Option<u64>,
     is_syncing_late: bool,
     is_receiving_long_message: bool,
-    activity: Option<Activity>,
+    calls: Option<u64>,
 }
 
 impl FollowerTimers {
     fn observe(&mut self, interval: Duration, now: Observation) {
         let advance =
             |timer: &mut Duration, has_happened| *timer = if has_happened { Duration::ZERO } else { *timer + interval };
-        // A follower of an earlier release reports no activity, and is assumed to be active.
-        let has_changed =
-            |count: fn(Activity) -> u64| now.activity.is_none() || now.activity.map(count) != self.activity.map(count);
-        let has_called = now.is_steady || has_changed(|activity| activity.calls);
-        let has_received = has_changed(|activity| activity.delivered);
+        // The calls of a follower of an earlier release aren't counted.
+        let has_called = now.is_steady || now.calls.is_none() || now.calls != self.calls;
         let has_acknowledged =
             now.matching >= now.last || now.matching != self.matching || now.is_receiving_long_message;
         advance(&mut self.unanswered, now.has_answered || now.is_receiving_long_message);
         advance(&mut self.uncalled, has_called);
         if has_acknowledged || !now.is_syncing_late {
-            advance(&mut self.stalled, has_acknowledged || has_received);
             advance(&mut self.unacknowledged, has_acknowledged);
         }
 
@@ -107,20 +102,18 @@ impl FollowerTimers {
             self.awaited_for += interval;
         }
         self.matching = now.matching;
-        self.activity = now.activity;
+        self.calls = now.calls;
     }
 
     /// Resets the timers of a follower that is down, so that it gets the full timeouts when it returns.
     fn reset_progress_timers(&mut self) {
         self.uncalled = Duration::ZERO;
-        self.stalled = Duration::ZERO;
         self.unacknowledged = Duration::ZERO;
     }
 
+    /// Test: `witness_and_replica_replace_a_leader_that_answers_and_does_not_work`.
     fn works(&self, time_limit: Duration) -> bool {
-        self.uncalled < PROBE_INTERVAL + time_limit
-            && self.stalled < time_limit
-            && self.unacknowledged < MAX_TRANSFER_TIME
+        self.uncalled < PROBE_INTERVAL + time_limit && self.unacknowledged < MAX_TRANSFER_TIME
     }
 }
 
@@ -194,7 +187,8 @@ impl Term<'_> {
                     return failure;
                 }
                 Verdict::GivesWay(_) if awaits_witness => {}
-                // Act only on a verdict that persists, because the followers' conditions may be one probe out of date.
+                // Act only on a verdict that persists, because the followers' conditions may be one probe out of date
+                // (`brief_stall_of_both_followers_causes_no_election`).
                 Verdict::GivesWay(failure) if failing_for >= local.adapt_timeout(floors.election_max) => {
                     return failure;
                 }
@@ -202,7 +196,7 @@ impl Term<'_> {
             }
             let needs_probe = |(id, follower): &(&NodeId, &FollowerTimers)| {
                 // Only a probe can fetch the condition of a replica that has stopped calling
-                // (`leader_that_only_callbacks_reach_gives_way`).
+                // (`witness_and_replica_replace_a_leader_that_answers_and_does_not_work`).
                 let has_stopped_calling = !is_witness(**id) && follower.uncalled > PROBE_INTERVAL + floors.election_max;
                 has_stopped_calling && local.dialer.has_called_back()
                     || verdict != Verdict::Works
@@ -274,7 +268,7 @@ impl Term<'_> {
                 last,
                 is_receiving_long_message: self.route.peers.is_transferring(id),
                 is_syncing_late: conditions.is_syncing_late(id),
-                activity: local.health.activity(id),
+                calls: local.health.activity(id).map(|activity| activity.calls),
             };
             follower.observe(floors.heartbeat, observation);
             let time_limit = 2 * floors.election_max + local.measurements.link_slack(id);
@@ -305,9 +299,9 @@ impl Term<'_> {
             let has_acknowledged = |id| is_witness(id) || followers.get(&id).is_none_or(|it| it.matching.is_some());
             if self.needs_witness(followers, &summary, &conditions) {
                 local.sleep.wake(WakeCause::LateReplica, SETTLE_TIME);
-                local.sleep.set_depends_on_witness(true);
+                local.sleep.set_depends_on_witness(true, local.store.level());
             } else if self.membership.voter_ids().all(has_acknowledged) {
-                local.sleep.set_depends_on_witness(false);
+                local.sleep.set_depends_on_witness(false, local.store.level());
             }
         }
         #[cfg(test)]

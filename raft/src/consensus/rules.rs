@@ -127,6 +127,8 @@ pub(crate) fn stands_back(id: NodeId, has_failed: bool, conditions: &Conditions,
 
 /// Whether a voter agrees to the election of a candidate. One whose disk is blocked could not vote. Its agreement would
 /// let a candidate that can't win campaign again and again, in the way of one that can.
+///
+/// Test: the flaw `BlockedAgrees` in `simulation::exhaustive`.
 pub(crate) fn agrees(candidate_log: Option<LogId>, own_log: Option<LogId>, suspects: bool, is_blocked: bool) -> bool {
     suspects && !is_blocked && candidate_log >= own_log
 }

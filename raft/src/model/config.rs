@@ -229,7 +229,8 @@ pub enum StartError {
     Database { path: PathBuf, detail: String },
     #[error(
         "{path}: {what} is corrupt: {detail}. This replica's log can't be trusted: move its data directory aside and \
-         keep it. Then remove the replica from the cluster and let it rejoin, or restore a snapshot",
+         keep it. Then remove the replica from the cluster and let it rejoin. Restore a snapshot only if no other replica \
+         has the data",
         path = path.display()
     )]
     Corrupt { path: PathBuf, what: String, detail: String },

@@ -27,6 +27,7 @@
 //! | fixed limit | for | then |
 //! |---|---|---|
 //! | [`DIAL_TIMEOUT`] | TCP's handshake | the attempt fails |
+//! | [`DIAL_TIMEOUT`] | a whole attempt to connect | a second one runs beside it |
 //! | [`GIVE_UP_TIME`] | a whole attempt to connect, on either end | the attempt fails |
 //! | [`GIVE_UP_TIME`] | any data, while a request is open | an HTTP/2 ping is sent |
 //! | [`GIVE_UP_TIME`] | the answer to that ping | the connection is closed |

@@ -17,6 +17,7 @@
 
 use std::time::Duration;
 
+use kontiki_storage::level;
 use serde::{Deserialize, Serialize};
 
 use super::config::Timing;
@@ -25,10 +26,14 @@ use super::types::Membership;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
+/// From this feature level on, a replica records that its witness is awake and reports the age of its oldest evidence, and a
+/// witness relays the replicas' last entries.
+pub(crate) const BOOT_CHECK_LEVEL: u32 = level::ROLLOUTS;
+
 /// How long the witness stays awake after it was last needed.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// How long a leader is more patient after a late replica has woken the witness. A machine with frequent hiccups then
-/// costs at most one wake in this time.
+/// costs at most one wake in this time (`repeated_disk_hiccups_wake_the_witness_once`).
 pub(crate) const PATIENCE_TIME: Duration = Duration::from_secs(600);
 
 /// The delays that wake the witness. The silence is three heartbeats.

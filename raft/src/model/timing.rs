@@ -237,6 +237,8 @@ impl Measurements {
 
     /// On a witness that wakes or falls asleep, forgets the gaps and queues of earlier traffic, which would delay a
     /// failover. The expected gap allows one more heartbeat for the burst of messages that follows a wake.
+    ///
+    /// Test: the episode `lose_box`.
     pub(crate) fn assume_idle_links(&self) {
         for peer in self.peers.lock().values_mut() {
             peer.link.assume_idle();
@@ -287,7 +289,7 @@ impl Measurements {
     }
 
     /// Records a message of a leader, even a former one, and the gap before it. A gap beyond the timeout was a false
-    /// alarm, and roughly doubles the timeout.
+    /// alarm, and roughly doubles the timeout (`stalls_that_grow_do_not_keep_a_leader`).
     pub(crate) fn heard(&self, leader: LeaderId) {
         let now = Instant::now();
         let mut peers = self.peers.lock();

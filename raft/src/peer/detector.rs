@@ -28,9 +28,9 @@ use crate::model::types::{LeaderId, NodeId};
 use crate::runtime::watch;
 
 /// The second half of a timeout is slept in this many steps. If this process is suspended, only one step elapses, and
-/// the leader's messages get time to arrive.
+/// the leader's messages get time to arrive (`own_stall_is_no_silence_of_the_leader`).
 const COUNTED_STEPS: u32 = 4;
-/// How often the time for an election doubles while elections fail.
+/// How often the time for an election doubles while elections fail. This covers the delays that no measurement shows.
 const MAX_DOUBLINGS: u32 = 4;
 
 pub(crate) struct Detector {
@@ -120,7 +120,8 @@ impl Detector {
         if !state.promise.admit(leader, needs_promise.then_some(now + floors.election_max)) {
             return false;
         }
-        // The last messages of a process may be read after its end was noticed.
+        // The last messages of a process may be read after its end was noticed
+        // (`last_messages_of_a_dead_leader_do_not_end_the_suspicion`).
         if !state.refused.is_some_and(|(refuses, at)| refuses == id && now < at + floors.heartbeat) {
             self.start_awaiting(&mut state, Awaited::Leader(id));
         }
@@ -212,7 +213,7 @@ impl Detector {
         let state = self.state.lock();
         let election_timeout = match state.awaited {
             Awaited::Leader(id) => self.measurements.timeout(id),
-            // The winner syncs once more before it sends anything.
+            // The winner syncs once more before it sends anything (`election_ends_if_disks_become_slow_at_the_same_moment`).
             Awaited::Winner { failed, voting } => {
                 let usual = self.measurements.floors.election_max + self.measurements.slack() + 2 * voting;
                 (usual * (1 << failed)).min(MAX_TIMEOUT)
@@ -335,6 +336,18 @@ mod tests {
             advance(Timing::default().election_max).await;
             assert!(detector.agrees());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_messages_of_a_dead_leader_do_not_end_the_suspicion() {
+        let detector = detector(false);
+        detector.heard(LEADER, Some(1));
+        detector.refused(7);
+        detector.heard(LEADER, Some(1));
+        assert!(*detector.suspicions().borrow());
+        advance(Timing::default().heartbeat).await;
+        detector.heard(LEADER, Some(1));
+        assert!(!*detector.suspicions().borrow());
     }
 
     #[tokio::test(start_paused = true)]

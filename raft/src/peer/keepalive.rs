@@ -3,20 +3,21 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kontiki_storage::level;
+use kontiki_storage::{LogPosition, level};
+use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::health::Lane;
-use super::message::{CHECK, KEEPALIVE, Probe, READINESS, Report, WAKE, WHO};
+use super::message::{CHECK, KEEPALIVE, LAST_ENTRY, Probe, READINESS, Report, WAKE, WHO};
 use super::peers::{Peer, Peers};
 use super::probes::PADDING_BYTES;
 use super::sleep::Keepalive;
 use super::transport::PeerError;
 use crate::model::health::Fault;
 use crate::model::link::{GIVE_UP_TIME, MAX_TIMEOUT, Wait};
-use crate::model::sleep::{Mode, WitnessReadiness};
-use crate::model::types::NodeId;
+use crate::model::sleep::{BOOT_CHECK_LEVEL, Mode, WitnessReadiness};
+use crate::model::types::{LogId, NodeId, Vote, log_id, position};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
@@ -29,6 +30,9 @@ const SPEED_TEST_TRANSFERS: u32 = 3;
 
 /// The witness's health, or `None` if it doesn't have the sleep option.
 type KeepaliveAnswer = Option<(Probe, Report)>;
+
+/// `None` if the replica doesn't answer the witness.
+type LastEntryAnswer = Option<Option<LogPosition>>;
 
 /// The answer to [`CHECK`]. The request is only padding.
 #[derive(Serialize, Deserialize)]
@@ -166,6 +170,31 @@ impl Peers {
         Err(format!("the link to {name} is too slow: {SPEED_TEST_BYTES} bytes take more than {MAX_SPEED_TEST_TIME:?}"))
     }
 
+    /// The last entry of a connected member, if it answers. A pre-vote changes nothing, and every release answers it.
+    pub(crate) async fn last_entry_of(&self, id: NodeId) -> Option<Option<LogId>> {
+        let local = self.local();
+        if !self.is_connected(id) {
+            return None;
+        }
+        let request = VoteRequest::new(Vote::new(0, local.hello.node), local.log.last());
+        let answer = timeout(local.measurements.limit(id, Wait::Request), self.pre_vote(id, &request)).await;
+        Some(answer.ok()??.last_log_id)
+    }
+
+    /// [`Peers::last_entry_of`] a replica, as the witness finds it.
+    pub(crate) async fn last_entry_through_witness(&self, id: NodeId) -> Option<Option<LogId>> {
+        let witness = self.local().sleep.sleeper()?;
+        let can_relay = self.is_connected(witness) && self.level_of(witness) >= Some(BOOT_CHECK_LEVEL);
+        let peer = self.get(witness).filter(|_| can_relay)?;
+        let answer: LastEntryAnswer = peer.control.request(LAST_ENTRY, &id, GIVE_UP_TIME).await.ok()?;
+        Some(answer?.map(log_id))
+    }
+
+    /// On the witness, answers [`Peers::last_entry_through_witness`].
+    pub(crate) async fn answer_last_entry(&self, id: NodeId) -> LastEntryAnswer {
+        Some(self.last_entry_of(id).await?.as_ref().map(position))
+    }
+
     /// Asks a replica to wake the witness. Without an answer, the usual timeouts apply.
     pub(crate) async fn ask_to_wake(&self, id: NodeId) {
         if let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) {
@@ -184,7 +213,12 @@ impl Peers {
             let peer = self.get(id).filter(|_| self.is_connected(id) && !self.predates_sleep(id))?;
             let within = contact_time + peer.control.limit(Wait::Query);
             let readiness: Option<WitnessReadiness> = peer.control.request(READINESS, &contact, within).await.ok()?;
-            Some((self.name_of(id), readiness?))
+            // An earlier release reports the age of its keepalive, and leaves it to the caller to judge.
+            let reports_keepalive_age = self.level_of(id) < Some(BOOT_CHECK_LEVEL);
+            let lifetime = self.local().sleep.periods.keepalive_lifetime;
+            let is_outdated =
+                |it: &WitnessReadiness| reports_keepalive_age && it.problem.is_none() && it.age > lifetime;
+            Some((self.name_of(id), readiness.filter(|readiness| !is_outdated(readiness))?))
         };
         join_all(self.replicas().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
@@ -222,7 +256,7 @@ impl Peers {
     }
 
     /// On the witness, probes a replica, and replaces the connection to it if it doesn't answer.
-    pub(crate) async fn test_callback(&self, replica: NodeId) -> bool {
+    async fn test_callback(&self, replica: NodeId) -> bool {
         let Some(peer) = self.get(replica) else { return false };
         let probe = || async {
             if self.probe(replica, None).await { Ok(()) } else { Err(PeerError::Lost("no answer".into())) }

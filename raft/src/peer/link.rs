@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::callback::OfferGuard;
 use super::health::Lane;
@@ -26,7 +26,7 @@ use super::redial::RedialPace;
 use super::steady::Disturbance;
 use super::transport::{Body, Connection, Dialed, HANDSHAKE_FAILED, OnClose, PeerError, collect, full};
 use crate::model::identity::is_witness;
-use crate::model::link::{GIVE_UP_TIME, Wait};
+use crate::model::link::{DIAL_TIMEOUT, GIVE_UP_TIME, Wait};
 use crate::model::types::{Member, NodeId};
 use crate::runtime::host;
 
@@ -161,7 +161,7 @@ impl Link {
     /// Opens another connection, and switches to it if the old one `is_still_silent` by then. Returns whether it has.
     pub(super) async fn replace(&self, is_still_silent: impl Fn() -> bool) -> bool {
         let Some(old) = self.current() else { return false };
-        let Ok(Ok((new, _))) = timeout(GIVE_UP_TIME, self.connect(&self.address(), false)).await else { return false };
+        let Ok((new, _)) = self.connect(&self.address(), false).await else { return false };
 
         let has_recovered = !is_still_silent();
         let mut state = self.state.lock().await;
@@ -232,9 +232,8 @@ impl Link {
         }
         self.redials.lock().note_attempt();
         let address = self.address();
-        let connecting = self.connect(&address, state.dialed.is_some());
-        let ConnectError { text: error, is_rejection } = match timeout(GIVE_UP_TIME, connecting).await {
-            Ok(Ok((dialed, hello))) => {
+        let ConnectError { text: error, is_rejection } = match self.connect(&address, state.dialed.is_some()).await {
+            Ok((dialed, hello)) => {
                 if self.lane == Lane::Control {
                     tracing::info!(peer = hello.name, version = hello.announced.version, "connected to a peer");
                 }
@@ -242,8 +241,7 @@ impl Link {
                 *state = self.connected(dialed);
                 return Ok(connection);
             }
-            Ok(Err(error)) => error,
-            Err(_) => ConnectError { text: format!("timed out connecting to {address}"), is_rejection: false },
+            Err(error) => error,
         };
         // A witness keeps dialing a silent replica at the usual pace, and its call then ends that replica's pause.
         if is_witness(self.id) || (self.local.is_witness() && is_rejection) {
@@ -272,9 +270,32 @@ impl Link {
         State { dialed: Some(dialed), offer, backoff: None }
     }
 
+    /// A late attempt may only be slow, or have lost its NAT mapping or its callback halfway. So it continues beside a second one.
+    ///
+    /// Test: `attempt_that_loses_its_mapping_gets_a_rival`.
+    async fn connect(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), ConnectError> {
+        let rival = async {
+            loop {
+                sleep(DIAL_TIMEOUT).await;
+                if let Ok(connected) = self.attempt(address, false).await {
+                    return connected;
+                }
+            }
+        };
+        // Boxed, because the future of every request contains this one.
+        tokio::select! {
+            biased;
+            result = self.attempt(address, replaces) => result,
+            connected = Box::pin(rival) => Ok(connected),
+            () = sleep(GIVE_UP_TIME) => {
+                Err(ConnectError { text: format!("timed out connecting to {address}"), is_rejection: false })
+            }
+        }
+    }
+
     /// Connects, and holds the meeting with whoever answers, because members may have swapped their addresses.
     /// `replaces` is set for the first attempt after a connection has ended.
-    async fn connect(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), ConnectError> {
+    async fn attempt(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), ConnectError> {
         let is_control = self.lane == Lane::Control;
         // A missing callback says nothing about the peer's process.
         let could_dial = !self.local.dialer.needs_callback(address);

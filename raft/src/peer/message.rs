@@ -93,6 +93,8 @@ pub(crate) const CHECK: &str = "/check";
 pub(crate) const WAKE: &str = "/wake";
 /// Asks a replica whether it finds the sleeping witness ready for a failover.
 pub(crate) const READINESS: &str = "/readiness";
+/// Has the witness ask another replica for its last entry. Known from feature level 11 on.
+pub(crate) const LAST_ENTRY: &str = "/last-entry";
 
 /// The identity of a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]

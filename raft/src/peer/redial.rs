@@ -27,6 +27,8 @@ impl RedialPace {
     }
 
     /// Lets the next attempt begin at once, even if an attempt in progress fails meanwhile.
+    ///
+    /// Test: `check_finds_the_witness_at_once_after_a_long_outage`.
     pub(super) fn permit_next(&mut self) {
         self.is_next_permitted = true;
     }

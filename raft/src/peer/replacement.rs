@@ -49,7 +49,7 @@ impl Peers {
         }
         let mut progress = self.progress(id, lane);
         let mut silent_for = Duration::ZERO;
-        // Grows while new connections don't help, as with a wrong MTU.
+        // Grows while new connections don't help, as with a wrong MTU (`wrong_mtu_costs_few_connections`).
         let mut backoff = Duration::ZERO;
         loop {
             sleep(STEP).await;

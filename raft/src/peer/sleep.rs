@@ -11,15 +11,16 @@ use tokio::time::Instant;
 use crate::log::Log;
 use crate::model::config::{StartError, Timing};
 use crate::model::identity::is_witness;
-use crate::model::sleep::{Mode, PATIENCE_TIME, Periods, WakeCause, witness_sleeps};
+use crate::model::sleep::{BOOT_CHECK_LEVEL, Mode, PATIENCE_TIME, Periods, WakeCause, witness_sleeps};
 use crate::model::types::NodeId;
 use crate::runtime::watch;
 
-/// The key of a replica's row with the witness that may be asleep. It covers a restart while the uplink is down, and makes
-/// the replica compare logs after a start (`consensus::boot_check`). The row is empty while the replica depends on the
-/// witness. Rows and entries share one write-ahead log, so a drive that has kept the empty row has kept the entries
-/// before it, and the witness was awake for those after it.
+/// The key of a replica's row with the witness that may sleep. It covers a restart while the uplink is down.
 const ROW: &[u8] = b"m/sleeper";
+/// The key of a replica's row that says whether it depends on the witness, which is therefore awake. Such a replica needn't
+/// compare logs after a start (`consensus::boot_check`). Rows and entries share one write-ahead log, so a drive that has
+/// kept the row has kept the entries before it, and the witness was awake for those after it.
+const AWAKE_ROW: &[u8] = b"m/witness-awake";
 
 /// A replica's report of its mode.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -46,9 +47,7 @@ pub(crate) struct Sleep {
 struct State {
     /// The witness that has the sleep option.
     sleeper: Option<NodeId>,
-    /// On a replica, the content of [`ROW`].
-    stored_sleeper: Option<NodeId>,
-    /// Whether this replica keeps the witness awake because another replica or the leader is missing.
+    /// On a replica, the content of [`AWAKE_ROW`].
     depends_on_witness: bool,
     /// Whether this replica's drive may have lost entries that the witness has never seen.
     is_log_in_doubt: bool,
@@ -65,19 +64,15 @@ struct State {
 impl Sleep {
     pub(super) fn read(own: NodeId, log: &Log, timing: &Timing) -> Result<Sleep, StartError> {
         let sleeper = log.row::<Option<NodeId>>(ROW, "the id of the sleeping witness")?.flatten();
+        let depends_on_witness = log.row(AWAKE_ROW, "whether the witness is awake")?.unwrap_or(false);
+        let is_log_in_doubt = sleeper.is_some() && !depends_on_witness;
         Ok(Sleep {
             own,
             log: log.clone(),
             periods: Periods::of(timing),
             mode: watch::Sender::new(Mode::Awake),
             prompts: watch::Sender::default(),
-            state: Mutex::new(State {
-                sleeper,
-                stored_sleeper: sleeper,
-                depends_on_witness: sleeper.is_none(),
-                is_log_in_doubt: sleeper.is_some(),
-                ..State::default()
-            }),
+            state: Mutex::new(State { sleeper, depends_on_witness, is_log_in_doubt, ..State::default() }),
         })
     }
 
@@ -133,15 +128,19 @@ impl Sleep {
     pub(crate) fn set_sleeper(&self, sleeper: Option<NodeId>) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.sleeper, sleeper) != sleeper && !is_witness(self.own) {
-            self.store(&mut state);
+            self.log.put_in_background(ROW, &sleeper);
             self.prompts.set(());
         }
     }
 
-    pub(crate) fn set_depends_on_witness(&self, depends: bool) {
+    /// Records whether this replica keeps the witness awake because another replica or the leader is missing. `level` is the
+    /// cluster's feature level. An earlier release would leave the row outdated.
+    pub(crate) fn set_depends_on_witness(&self, depends: bool, level: u32) {
         let mut state = self.state.lock();
-        state.depends_on_witness = depends;
-        self.store(&mut state);
+        let depends = depends && !state.is_log_in_doubt && !is_witness(self.own) && level >= BOOT_CHECK_LEVEL;
+        if std::mem::replace(&mut state.depends_on_witness, depends) != depends {
+            self.log.put_in_background(AWAKE_ROW, &depends);
+        }
     }
 
     pub(crate) fn is_log_in_doubt(&self) -> bool {
@@ -149,17 +148,7 @@ impl Sleep {
     }
 
     pub(crate) fn trust_log(&self) {
-        let mut state = self.state.lock();
-        state.is_log_in_doubt = false;
-        self.store(&mut state);
-    }
-
-    /// Updates [`ROW`] if it has changed.
-    fn store(&self, state: &mut State) {
-        let sleeper = state.sleeper.filter(|_| state.is_log_in_doubt || !state.depends_on_witness);
-        if !is_witness(self.own) && std::mem::replace(&mut state.stored_sleeper, sleeper) != sleeper {
-            self.log.put_in_background(ROW, &sleeper);
-        }
+        self.state.lock().is_log_in_doubt = false;
     }
 
     pub(crate) fn prompts(&self) -> watch::Receiver<()> {

@@ -47,11 +47,11 @@ use crate::peer::flow::{self, body_of};
 use crate::peer::fsynced::FsyncedIndexes;
 use crate::peer::message::{
     ACTIVITY, APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CALLBACKS, CAN_LEAD, CHECK, DISMISS, FrameError, Frames,
-    HELLO, Hello, HintedAnswer, Introduction, KEEPALIVE, KEYS, MANAGE, MEET, Objection, PACED_APPENDS, PACED_PROPOSE,
-    PACED_SNAPSHOT, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED, PULSES, Probe, ProposeAnswer, READ_INDEX, READINESS,
-    REPORT, RETENTION, Reply, Report, RetentionCall, SKIP, SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS,
-    SnapshotAnswer, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WAKE,
-    WEAR, WHO, Welcome, frame,
+    HELLO, Hello, HintedAnswer, Introduction, KEEPALIVE, KEYS, LAST_ENTRY, MANAGE, MEET, Objection, PACED_APPENDS,
+    PACED_PROPOSE, PACED_SNAPSHOT, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED, PULSES, Probe, ProposeAnswer,
+    READ_INDEX, READINESS, REPORT, RETENTION, Reply, Report, RetentionCall, SKIP, SNAPSHOT, SNAPSHOT_BASIS, STATE,
+    STATE_HASH, STATUS, SnapshotAnswer, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE,
+    VoteAnswer, VoteCall, WAKE, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, SILENCE_TIMEOUT, receive};
 use crate::peer::sleep::Keepalive;
@@ -244,11 +244,6 @@ impl Service {
         if path == CALLBACKS && self.local().is_witness() {
             let tickets = self.local().dialer.accept_offer(node);
             self.connect_to(node);
-            if self.local().sleep.is_asleep() {
-                // Whatever made the replica reconnect may have cut this witness's connections too, and no probes run.
-                let peers = self.peers.clone();
-                self.tasks.spawn(async move { _ = peers.test_callback(node).await });
-            }
             return Ok(tickets);
         }
         if path == PULSES {
@@ -384,6 +379,7 @@ impl Service {
             RETENTION if is_witness(node) => encoded(&self.retention(decoded(&bytes)?).map_err(unavailable)?),
             KEEPALIVE if self.local().is_witness() => self.keepalive(node, decoded(&bytes)?),
             CHECK if self.local().is_witness() => encoded(&self.peers.answer_check(node).await),
+            LAST_ENTRY if self.local().is_witness() => encoded(&self.peers.answer_last_entry(decoded(&bytes)?).await),
             WAKE => {
                 self.observer.uplink.wake_for(node).await;
                 encoded(&())
@@ -817,7 +813,7 @@ fn may_ask(caller: NodeId, callee: NodeId, path: &str) -> bool {
         (false, true) => {
             is_for_voters
                 || matches!(path, PULSES | SNAPSHOT_BASIS | SNAPSHOT | PACED_SNAPSHOT | SKIP)
-                || matches!(path, STATUS | WEAR | REPORT | KEYS | CALLBACKS | KEEPALIVE | CHECK)
+                || matches!(path, STATUS | WEAR | REPORT | KEYS | CALLBACKS | KEEPALIVE | CHECK | LAST_ENTRY)
         }
         // A cluster has one witness at most, so one of these was removed.
         (true, true) => false,

@@ -115,4 +115,6 @@ pub(crate) enum Bug {
     ForgetsSleepOption,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.
     WitnessHidesWrongMtu,
+    /// A candidate keeps asking for pre-votes with the log that it had at first.
+    RepeatsOutdatedPreVote,
 }

@@ -268,8 +268,16 @@ impl Network {
     /// Like a cut that resets connections and refuses new ones.
     pub(crate) fn reject(&self, from: usize, to: usize, rejected: bool) {
         self.cut(from, to, rejected);
-        self.0.lock().rejected[from][to] = rejected;
-        self.wires(|wire| rejected && (wire.from, wire.to) == (from, to)).iter().for_each(|wire| wire.close());
+        self.0.lock().rejected[from][to] = false;
+        if rejected {
+            self.refuse(from, to);
+        }
+    }
+
+    /// Closes and refuses the connections that `from` opens. Those that `to` has opened still work.
+    pub(super) fn refuse(&self, from: usize, to: usize) {
+        self.0.lock().rejected[from][to] = true;
+        self.wires(|wire| (wire.from, wire.to) == (from, to)).iter().for_each(|wire| wire.close());
     }
 
     fn wires(&self, wanted: impl Fn(&Wire) -> bool) -> Vec<Arc<Wire>> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::consensus::changes::ServerChanges;
 use crate::consensus::machine::Raft;
@@ -24,8 +24,6 @@ use crate::peer::steady::CheckInterval;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// How often members that answer are met.
 const MEETING_INTERVAL: CheckInterval = CheckInterval { min: Duration::from_secs(5), max: Duration::from_secs(60) };
-/// How long probes wait after a wake. On a narrow link, their padding would hold up the messages that spread the wake.
-const WAKE_HEAD_START: Duration = Duration::from_millis(10);
 /// How often advice is repeated while there is no quorum.
 const ADVICE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a changed address is announced until the membership has it.
@@ -116,7 +114,6 @@ async fn probe_while_awake(peers: &Peers, id: NodeId) {
         local.sleep.until_resumed(id).await;
         local.health.set_paused(id, false);
         local.measurements.resume(id, Instant::now());
-        sleep(WAKE_HEAD_START).await;
     }
 }
 
@@ -124,7 +121,7 @@ async fn probe_while_awake(peers: &Peers, id: NodeId) {
 fn advise(peers: &Peers, has_leader: bool) {
     let missing = peers.missing();
     // A witness lacks entries by design.
-    if !peers.local().is_witness() && !has_leader && !missing.is_empty() {
+    if !peers.local().is_witness() && !has_leader {
         explain_wait(peers);
     }
     if !missing.is_empty() && peers.local().is_witness() {
@@ -143,7 +140,7 @@ fn advise(peers: &Peers, has_leader: bool) {
     }
 }
 
-/// Says why a replica doesn't campaign while a member is missing.
+/// Says why a replica doesn't campaign.
 fn explain_wait(peers: &Peers) {
     let local = peers.local();
     let has_witness = peers.ids().into_iter().any(|id| is_witness(id) && peers.is_connected(id));
@@ -151,12 +148,13 @@ fn explain_wait(peers: &Peers) {
     let replica_can_help = peers.replicas().into_iter().any(|id| peers.is_connected(id));
     // After a boot, connections to members that run can take several seconds.
     let has_had_time = local.uptime.elapsed() >= ADVICE_INTERVAL;
-    let is_on_its_own = has_had_time && !witness_can_help && !replica_can_help;
+    let is_on_its_own = has_had_time && !peers.missing().is_empty() && !witness_can_help && !replica_can_help;
     if witness_can_help && local.sleep.is_log_in_doubt() {
         tracing::warn!(
             seconds = local.sleep.periods.boot_wait.saturating_sub(local.uptime.elapsed()).as_secs(),
             "waiting to compare logs with the other replica, because the witness may have slept through the last writes. \
-             If that replica doesn't answer in time, this one continues with the witness"
+             If that replica doesn't answer in time, this one continues with the witness. If it answers but can't lead, \
+             repair or stop it"
         );
     } else if is_on_its_own && let Some(lacking) = local.missing.newest_missing() {
         tracing::error!(

@@ -25,7 +25,7 @@ pub(crate) async fn choose_modes(route: Route) {
         let mode = situation.as_ref().map_or(Mode::Awake, replica_mode);
         // While it is merely awake, only a leader knows whether it depends on the witness.
         if mode != Mode::Awake {
-            local.sleep.set_depends_on_witness(mode == Mode::Leaderless);
+            local.sleep.set_depends_on_witness(mode == Mode::Leaderless, local.store.level());
         }
         let was_asleep = local.sleep.set_mode(mode) == Mode::Asleep;
         route.metrics.witness_asleep.set((mode == Mode::Asleep).into());

@@ -34,15 +34,20 @@ use crate::simulation::{Bug, Host};
 pub(crate) struct Uplink {
     route: Route,
     evidence: Arc<Mutex<Evidence>>,
-    /// Whether the last answer to a keepalive announced the sleep option.
-    has_announced_sleep: Arc<AtomicBool>,
+    /// What the witness said in its last answer to a keepalive.
+    witness_had_sleep_option: Arc<AtomicBool>,
     /// Locked during a contact.
     last_contact: Arc<tokio::sync::Mutex<Option<Contact>>>,
 }
 
 impl Uplink {
     pub(crate) fn new(route: Route) -> Uplink {
-        Uplink { route, evidence: Arc::default(), has_announced_sleep: Arc::default(), last_contact: Arc::default() }
+        Uplink {
+            route,
+            evidence: Arc::default(),
+            witness_had_sleep_option: Arc::default(),
+            last_contact: Arc::default(),
+        }
     }
 
     pub(crate) async fn run(self) {
@@ -86,22 +91,23 @@ impl Uplink {
 
     fn is_keepalive_due(&self, witness: NodeId, mode: Mode) -> bool {
         let peers = &self.route.peers;
-        let gate = &peers.local().sleep;
+        let sleep_state = &peers.local().sleep;
         let evidence = self.evidence.lock();
         // A restarted witness has forgotten the mode, and may have gained or lost the option.
         let last = evidence.keepalive.as_ref().filter(|last| last.process == peers.process_of(witness));
         let Some(last) = last else { return true };
         let has_failed = last.problem.is_some();
 
-        if !gate.is_enabled() {
-            // The gate forgets the option while this replica replays a membership from before the witness joined.
-            let has_forgotten_option = self.has_announced_sleep.load(Ordering::Relaxed);
+        if !sleep_state.is_enabled() {
+            // `Sleep` forgets the option while this replica replays a membership from before the witness joined.
+            let has_forgotten_option = self.witness_had_sleep_option.load(Ordering::Relaxed);
             #[cfg(test)]
             let has_forgotten_option = has_forgotten_option && !Host::has_bug(Bug::ForgetsSleepOption);
             return has_failed || has_forgotten_option;
         }
 
-        let is_time = evidence.is_time_for_keepalive(gate.periods);
+        let is_time = evidence.is_time_for_keepalive(sleep_state.periods);
+        // Test: `readiness_ends_when_the_witness_stops`.
         let has_just_disconnected = !has_failed && !peers.has_connection(witness);
         match mode {
             Mode::Asleep => is_time || has_just_disconnected,
@@ -125,15 +131,15 @@ impl Uplink {
     /// Returns the round trip, if the witness is asleep.
     async fn exchange_keepalive(&self, witness: NodeId, patience: Wait) -> Result<Option<Duration>, String> {
         let peers = &self.route.peers;
-        let gate = &peers.local().sleep;
+        let sleep_state = &peers.local().sleep;
         let control_round_trip = peers.send_keepalive(witness, patience).await?;
-        self.has_announced_sleep.store(gate.is_enabled(), Ordering::Relaxed);
-        if !gate.is_enabled() {
+        self.witness_had_sleep_option.store(sleep_state.is_enabled(), Ordering::Relaxed);
+        if !sleep_state.is_enabled() {
             return Ok(None);
         }
 
         let bulk_round_trip = peers.check_takes_entries(witness, patience).await?;
-        if self.leads() && gate.is_asleep() {
+        if self.leads() && sleep_state.is_asleep() {
             self.skip(witness).await?;
         }
         // The shorter one counts, because the first may wake an idle modem, and either may lose a packet.
@@ -165,15 +171,15 @@ impl Uplink {
 
     async fn keep_rehearsing(&self) {
         let peers = &self.route.peers;
-        let gate = &peers.local().sleep;
-        let mut modes = gate.subscribe();
+        let sleep_state = &peers.local().sleep;
+        let mut modes = sleep_state.subscribe();
         loop {
             // A witness that is awake proves itself all the time.
             drop(modes.wait_for(|mode| *mode == Mode::Asleep).await);
             peers.local().tick(PROBE_INTERVAL).await;
-            let Some(witness) = gate.sleeper().filter(|_| gate.is_asleep()) else { continue };
+            let Some(witness) = sleep_state.sleeper().filter(|_| sleep_state.is_asleep()) else { continue };
 
-            let is_due = self.evidence.lock().is_rehearsal_due(peers.process_of(witness), gate.periods);
+            let is_due = self.evidence.lock().is_rehearsal_due(peers.process_of(witness), sleep_state.periods);
             if is_due {
                 self.rehearse(witness).await;
             }
@@ -233,13 +239,13 @@ impl Uplink {
     /// What the evidence says. `None` without the sleep option, or before the first keepalive.
     pub(crate) fn readiness(&self) -> Option<WitnessReadiness> {
         let peers = &self.route.peers;
-        let gate = &peers.local().sleep;
-        let name = peers.name_of(gate.sleeper()?);
+        let sleep_state = &peers.local().sleep;
+        let name = peers.name_of(sleep_state.sleeper()?);
         #[cfg(test)]
         if Host::has_bug(Bug::TrustsSilentWitness) {
             return Some(WitnessReadiness { age: Duration::ZERO, problem: None });
         }
-        self.evidence.lock().readiness(&name, gate.periods)
+        self.evidence.lock().readiness(&name, sleep_state.periods)
     }
 
     pub(crate) fn keepalive_age(&self) -> Option<Duration> {

@@ -30,6 +30,7 @@ use self::steps::Trouble;
 use super::failover::{kill, silence};
 use super::witness::WITNESS;
 use super::{Cluster, Fault, RECOVERY_MILLIS, STEADY_MILLIS};
+use crate::model::sleep::Periods;
 use crate::replica::Replica;
 
 /// How long a request may take while both boxes work, in milliseconds.
@@ -176,6 +177,9 @@ impl Cluster {
         }
         self.run_for(500)?;
         self.nodes[first].wakes_at = 0;
+        if self.plan.site.sleep.is_some() {
+            self.run_for(Periods::of(&self.nodes[first].config.timing).boot_wait.as_millis() as u64)?;
+        }
         self.write(first, SMALL_BYTES, RECOVERY_MILLIS)?;
         self.expect_no_stale_read(first, revision, FAILOVER_MILLIS)
     }

@@ -67,10 +67,14 @@ impl Cluster {
 
     /// The elections that a member has started after a pre-vote.
     pub(super) fn elections(&self, at: usize) -> Result<f64, String> {
+        self.counter(at, "kontiki_raft_elections_total")
+    }
+
+    pub(super) fn counter(&self, at: usize, name: &str) -> Result<f64, String> {
         let replica = self.nodes[at].replica().ok_or("it doesn't run")?;
         let registry = prometheus::Registry::new();
         replica.register_metrics(&registry).map_err(|error| error.to_string())?;
-        let family = registry.gather().into_iter().find(|family| family.name() == "kontiki_raft_elections_total");
+        let family = registry.gather().into_iter().find(|family| family.name() == name);
         Ok(family.ok_or("there is no such metric")?.get_metric()[0].get_counter().get_value())
     }
 
@@ -253,12 +257,14 @@ fn election_ends_within_ten_slow_syncs() {
 
 #[test]
 fn election_ends_if_disks_become_slow_at_the_same_moment() {
-    check(play(calm, None, |cluster| {
-        cluster.fail_over(2_500, |cluster, leader| {
-            cluster.nodes.iter().for_each(|node| node.host.disk.sync_millis.store(250, Ordering::Relaxed));
-            kill(cluster, leader);
-        })
-    }));
+    for sync in [250, 700] {
+        check(play(calm, None, |cluster| {
+            cluster.fail_over(10 * sync, |cluster, leader| {
+                cluster.nodes.iter().for_each(|node| node.host.disk.sync_millis.store(sync, Ordering::Relaxed));
+                kill(cluster, leader);
+            })
+        }));
+    }
 }
 
 #[test]
@@ -296,6 +302,21 @@ fn stall_of_all_processes_causes_no_election() {
                 cluster.run_for(millis + 1_000)?;
             }
             Ok(())
+        })
+    }));
+}
+
+/// As when the host of both virtual machines takes a snapshot.
+#[test]
+fn brief_stall_of_both_followers_causes_no_election() {
+    check(play(calm, None, |cluster| {
+        let leader = cluster.leader();
+        cluster.repeat(leader, Request::Write);
+        cluster.run_for(200)?;
+        cluster.expect_no_election(|cluster| {
+            let until = cluster.network.now() + 950;
+            (1..3).for_each(|after| cluster.pause((leader + after) % 3, until));
+            cluster.run_for(2_000)
         })
     }));
 }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use kontiki_storage::level;
 use tokio::time::{Instant, timeout};
 
 use super::Uplink;
 use crate::model::link::Wait;
-use crate::model::sleep::WitnessReadiness;
+use crate::model::sleep::{BOOT_CHECK_LEVEL, WitnessReadiness};
 use crate::model::types::NodeId;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -35,7 +34,7 @@ impl Uplink {
     pub(crate) async fn answer_check(&self, caller: NodeId, contact: bool) -> Option<WitnessReadiness> {
         let mut readiness = self.check(contact).await?;
         // A release at feature level 10 takes any age above a minute for missing keepalives.
-        let expects_keepalive_age = self.route.peers.level_of(caller) <= Some(level::SKIPS);
+        let expects_keepalive_age = self.route.peers.level_of(caller) < Some(BOOT_CHECK_LEVEL);
         if expects_keepalive_age && let Some(age) = self.keepalive_age() {
             readiness.age = age;
         }

@@ -2,9 +2,10 @@
 
 use super::tests::play;
 use super::{Episode, FAILOVER_MILLIS, SMALL_BYTES, WITNESS};
-use crate::simulation::cluster::failover::{check, kill};
+use crate::simulation::cluster::failover::{self, check, kill};
+use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::{SHORT_AUDIT, Site};
-use crate::simulation::cluster::{Cluster, RECOVERY_MILLIS};
+use crate::simulation::cluster::{Cluster, Plan, RECOVERY_MILLIS, calm};
 
 /// How long a booted box waits for the other one, in milliseconds.
 const BOOT_WAIT_MILLIS: u64 = 24 * SHORT_AUDIT.as_millis() as u64;
@@ -72,6 +73,45 @@ fn shorter_log_never_wins_while_both_boxes_answer() {
         cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS)?;
         cluster.expect_no_stale_read(lossy, revision, FAILOVER_MILLIS)
     });
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn longer_log_wins_at_once_if_only_the_witness_connects_the_boxes() {
+    fn boot_without_lan(cluster: &mut Cluster, lossy: usize) -> Result<(), String> {
+        let intact = 1 - lossy;
+        let revision = cluster.lose_last_writes(lossy)?;
+        cluster.cut_off(lossy, &[intact]);
+        cluster.switch_on(lossy);
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS / 2)?;
+
+        cluster.nodes[intact].wakes_at = 0;
+        cluster.write(intact, SMALL_BYTES, 2 * START_MILLIS)?;
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS)?;
+        cluster.heal();
+        cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
+    }
+    play_seeds(|cluster| boot_without_lan(cluster, cluster.leader()));
+    play_seeds(|cluster| boot_without_lan(cluster, 1 - cluster.leader()));
+}
+
+/// The other box answers with a longer log but can't lead. The witness has those entries too.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn booted_box_takes_the_missing_entries_from_the_witness() {
+    let plan = || Plan { has_witness: true, site: Site::SLEEP, ..calm() };
+    check(failover::play(plan, None, |cluster| {
+        cluster.until_healthy()?;
+        let leader = cluster.leader();
+        let booted = 1 - leader;
+        cluster.until_keepalive()?;
+        kill(cluster, booted);
+        cluster.write(leader, 4_000, FAILOVER_MILLIS)?;
+        cluster.inject_fault(leader, LastingFault::DiskHangs, &[]);
+        cluster.inject_fault(leader, LastingFault::SendsNothingLarge, &[booted]);
+        cluster.nodes[booted].wakes_at = 0;
+        cluster.write(booted, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
+    }));
 }
 
 #[test]

@@ -148,6 +148,19 @@ fn dropped_mappings_heal_on_a_slow_link() {
     play_all(&[Uplink::MOBILE], 2, |cluster| drop_mappings(cluster, Fault::Delay(3_000)));
 }
 
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn attempt_that_loses_its_mapping_gets_a_rival() {
+    play_all(&[Uplink::MOBILE], 8, |cluster| {
+        let leader = cluster.lose_follower()?;
+        for _ in 0..30 {
+            cluster.begin_trouble(Trouble::NewPublicAddress);
+            cluster.run_for(60)?;
+        }
+        cluster.write(leader, SMALL_BYTES, 20_000).map(drop)
+    });
+}
+
 /// Connecting, the election and the callback each take several round trips, so this has no limit of 30 s.
 #[test]
 #[ignore = "slow: tests/nightly seeds"]

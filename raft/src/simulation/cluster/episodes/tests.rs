@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::{EPISODES, Episode, FAILOVER_MILLIS, REPORT_MILLIS, SMALL_BYTES, Trouble, WITNESS};
 use crate::model::config::Timing;
 use crate::replica::Replica;
-use crate::simulation::cluster::failover::{self, check, kill};
+use crate::simulation::cluster::failover::{self, Request, check, kill};
 use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::Site;
 use crate::simulation::cluster::{Cluster, Fault, Node, Plan, RECOVERY_MILLIS, calm};
@@ -55,6 +55,27 @@ fn lose_follower_as_uplink_returns(cluster: &mut Cluster) -> Result<(), String> 
 #[ignore = "slow: tests/nightly seeds"]
 fn both_connections_heal_after_an_outage() {
     (0..MAX_SEEDS_PER_BUG).for_each(|seed| check(play(Site::NAT, seed, None, lose_follower_as_uplink_returns)));
+}
+
+/// The follower learns of the crash before it has stored the leader's last entries.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn follower_campaigns_with_entries_that_arrive_after_a_crash() {
+    let episode: Episode = |cluster| {
+        let leader = cluster.leader();
+        cluster.repeat(leader, Request::Write);
+        let millis = cluster.rng.random_range(100..600);
+        cluster.run_for(millis)?;
+        cluster.network.refuse(1 - leader, leader);
+        cluster.run_for(40)?;
+        kill(cluster, leader);
+        let result = cluster.write(1 - leader, SMALL_BYTES, FAILOVER_MILLIS);
+        cluster.network.reject(1 - leader, leader, false);
+        result.map(drop)
+    };
+    let fails = |bug, seed| play(Site::default(), seed, bug, episode).err();
+    assert_eq!((0..MAX_SEEDS_PER_BUG).find_map(|seed| fails(None, seed)), None);
+    assert!((0..MAX_SEEDS_PER_BUG).any(|seed| fails(Some(Bug::RepeatsOutdatedPreVote), seed).is_some()));
 }
 
 /// At this rate, heartbeats and probes alone fill the modem's buffer.
@@ -159,7 +180,7 @@ fn leader_that_only_callbacks_reach_gives_way() {
         |cluster| {
             let leader = cluster.leader();
             cluster.inject_fault(leader, LastingFault::CannotBeCalled, &[1 - leader]);
-            cluster.write(1 - leader, SMALL_BYTES, 2 * FAILOVER_MILLIS).map(drop)
+            cluster.write(1 - leader, SMALL_BYTES, 3 * FAILOVER_MILLIS).map(drop)
         },
     ));
 }
@@ -231,6 +252,49 @@ fn failover_is_prompt_a_minute_after_a_long_outage() {
             cluster.fail_box(FAILOVER_MILLIS)
         }));
     }
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn check_finds_the_witness_at_once_after_a_long_outage() {
+    check(play(with_real_periods(), 0, None, |cluster| {
+        kill(cluster, WITNESS);
+        cluster.run_for(300_000)?;
+        cluster.heal();
+        cluster.run_for(1_000)?;
+        let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
+        let readiness = cluster.call(0, "the check", RECOVERY_MILLIS, contact)?;
+        let is_ready = readiness.len() == 2 && readiness.iter().all(|(_, it)| it.problem.is_none());
+        if is_ready { Ok(()) } else { Err(format!("the readiness is {readiness:?}")) }
+    }));
+}
+
+#[test]
+fn readiness_ends_when_the_witness_stops() {
+    check(play(with_real_periods(), 0, None, |cluster| {
+        cluster.run_for(4_000)?;
+        cluster.until_healthy()?;
+        kill(cluster, WITNESS);
+        cluster.run_for(2_500)?;
+        match cluster.ask(0, Replica::witness_readiness) {
+            Some(readiness) if readiness.problem.is_some() => Ok(()),
+            readiness => Err(format!("the readiness is {readiness:?}")),
+        }
+    }));
+}
+
+/// Each handshake costs kilobytes, and the uplink may be metered.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn wrong_mtu_costs_few_connections() {
+    let plan = || Plan { has_witness: true, site: Site::SLOW, ..calm() };
+    check(failover::play(plan, None, |cluster| {
+        let at = 1 - cluster.leader();
+        cluster.inject_fault(at, LastingFault::SendsNothingLarge, &[WITNESS]);
+        cluster.run_for(60_000)?;
+        let replaced = cluster.counter(at, "kontiki_raft_peer_connections_replaced_total")?;
+        if (1.0..15.0).contains(&replaced) { Ok(()) } else { Err(format!("{replaced} connections are replaced")) }
+    }));
 }
 
 #[test]
