@@ -7,11 +7,11 @@
 //!
 //! - While its log is in doubt, a replica helps no log to win through the witness that may be older than another replica's.
 //!   Elections among the replicas don't wait, and favor the longer log.
-//! - After `Periods::boot_wait`, it disregards replicas that don't answer. It never disregards one that does, whether
-//!   directly or through the witness.
+//! - After `Periods::boot_wait`, of which the last quarter must pass with a connection to the witness, it disregards
+//!   replicas that don't answer. It never disregards one that does, whether directly or through the witness.
 //! - The doubt ends once the log is as new as those of all other replicas, or as that of a replica that leads. It never
 //!   returns while the process runs.
-//! - A replica that depended on the witness when it stopped starts without doubt (`peer::sleep`).
+//! - A replica that was committing with the witness when it stopped starts without doubt (`peer::sleep`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,7 +31,7 @@ use crate::model::types::{LogId, NodeId};
 #[derive(Clone)]
 pub(super) struct BootCheck {
     route: Route,
-    waits_until: Instant,
+    waits_until: Arc<Mutex<Instant>>,
     answers: Arc<Mutex<BTreeMap<NodeId, Answers>>>,
 }
 
@@ -46,7 +46,7 @@ struct Answers {
 impl BootCheck {
     pub(super) fn new(route: Route) -> BootCheck {
         let waits_until = Instant::now() + route.peers.local().sleep.periods.boot_wait;
-        BootCheck { route, waits_until, answers: Arc::default() }
+        BootCheck { route, waits_until: Arc::new(Mutex::new(waits_until)), answers: Arc::default() }
     }
 
     /// Whether this replica and the witness may elect a candidate whose log ends with `last_entry`.
@@ -54,7 +54,7 @@ impl BootCheck {
         if !self.route.peers.local().sleep.is_log_in_doubt() {
             return true;
         }
-        let has_waited = Instant::now() >= self.waits_until;
+        let has_waited = Instant::now() >= *self.waits_until.lock();
         let is_no_obstacle = |id| match self.answers.lock().get(&id) {
             Some(answers) if last_entry >= answers.last_entry => true,
             Some(answers) => has_waited && answers.latest_at.elapsed() > GIVE_UP_TIME,
@@ -92,8 +92,14 @@ impl BootCheck {
     /// The switch between the replicas may not survive the power cut, while both reach the witness.
     async fn keep_asking_witness(&self) -> Infallible {
         let peers = &self.route.peers;
+        let sleep_state = &peers.local().sleep;
         loop {
             sleep(PROBE_INTERVAL).await;
+            // When the uplink returns, the other replica needs time to reach the witness too.
+            if !sleep_state.sleeper().is_some_and(|witness| peers.has_connection(witness)) {
+                let mut waits_until = self.waits_until.lock();
+                *waits_until = (*waits_until).max(Instant::now() + sleep_state.periods.boot_wait / 4);
+            }
             for id in self.other_replicas().into_iter().flatten().filter(|id| !peers.is_connected(*id)) {
                 self.note(id, peers.last_entry_through_witness(id).await);
             }

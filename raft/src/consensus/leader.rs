@@ -296,19 +296,31 @@ impl Term<'_> {
             summary.working.retain(|id| !is_witness(*id));
         }
         if local.sleep.is_enabled() {
-            let has_acknowledged = |id| is_witness(id) || followers.get(&id).is_none_or(|it| it.matching.is_some());
-            if self.needs_witness(followers, &summary, &conditions) {
+            let needs_witness = self.needs_witness(followers, &summary, &conditions);
+            if needs_witness {
                 local.sleep.wake(WakeCause::LateReplica, SETTLE_TIME);
-                local.sleep.set_depends_on_witness(true, local.store.level());
-            } else if self.membership.voter_ids().all(has_acknowledged) {
-                local.sleep.set_depends_on_witness(false, local.store.level());
             }
+            self.record_dependence(followers, needs_witness);
         }
         #[cfg(test)]
         if Host::has_bug(Bug::LeadsWithoutQuorum) {
             return (Verdict::Works, summary.answering);
         }
         (judge(self.id(), &summary, &conditions, self.membership), summary.answering)
+    }
+
+    /// Records whether the witness stores entries in place of a replica. Wanting to wake it isn't enough: if the uplink is down,
+    /// the replicas still commit without it.
+    fn record_dependence(&self, followers: &BTreeMap<NodeId, FollowerTimers>, needs_witness: bool) {
+        let local = self.route.peers.local();
+        let voters = self.membership.voter_ids().filter_map(|id| Some((id, followers.get(&id)?.matching)));
+        let (witnesses, replicas): (Vec<_>, Vec<_>) = voters.partition(|(id, _)| is_witness(*id));
+        let of_witness = witnesses.first().and_then(|(_, matching)| *matching);
+        let depends = needs_witness && replicas.iter().any(|(_, matching)| *matching < of_witness);
+        // A new leader keeps the record until it knows better.
+        if depends || replicas.iter().all(|(_, matching)| matching.is_some()) {
+            local.sleep.set_depends_on_witness(depends, local.store.level());
+        }
     }
 
     /// Whether a voting replica, which may be this one, holds up writes or reads.

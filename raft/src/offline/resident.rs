@@ -50,8 +50,8 @@ pub(crate) fn check_complete(data_dir: &Path) -> Result<(), StartError> {
 /// The error for a data directory that has a state but no log.
 pub(crate) fn lacks_log(data_dir: &Path) -> StartError {
     let detail = "there is a state but no identity: the subdirectory `log` is missing or was emptied. Put it back. \
-         Otherwise move the data directory aside, remove the replica from its cluster and let it rejoin, or restore a \
-         snapshot";
+         Otherwise move the data directory aside, remove the replica from its cluster and let it rejoin. Restore a \
+         snapshot only if no other replica has the data";
     StartError::Foreign { path: data_dir.to_owned(), detail: detail.into() }
 }
 

@@ -107,7 +107,8 @@ impl Peers {
         }
     }
 
-    /// Adds the time without an answer to `health`, which reports a fault at its limit.
+    /// Adds the silent time to `health`, which reports a fault at its limit. On the bulk lane, any data that reaches the peer
+    /// counts as an answer.
     async fn count_silence(&self, id: NodeId, lane: Lane) -> Infallible {
         let health = &self.local().health;
         loop {
@@ -133,6 +134,7 @@ impl Peers {
                 return false;
             }
             if self.probe(id, None).await {
+                // An earlier release doesn't report what it has received.
                 return before.is_some() && delivered() == before;
             }
         }

@@ -17,7 +17,7 @@ use crate::runtime::watch;
 
 /// The key of a replica's row with the witness that may sleep. It covers a restart while the uplink is down.
 const ROW: &[u8] = b"m/sleeper";
-/// The key of a replica's row that says whether it depends on the witness, which is therefore awake. Such a replica needn't
+/// The key of a replica's row that says whether it commits with the witness, which is therefore awake. Such a replica needn't
 /// compare logs after a start (`consensus::boot_check`). Rows and entries share one write-ahead log, so a drive that has
 /// kept the row has kept the entries before it, and the witness was awake for those after it.
 const AWAKE_ROW: &[u8] = b"m/witness-awake";
@@ -133,8 +133,8 @@ impl Sleep {
         }
     }
 
-    /// Records whether this replica keeps the witness awake because another replica or the leader is missing. `level` is the
-    /// cluster's feature level. An earlier release would leave the row outdated.
+    /// Records whether this replica commits with the witness in place of another replica. `level` is the cluster's feature
+    /// level, because an earlier release would leave the row outdated.
     pub(crate) fn set_depends_on_witness(&self, depends: bool, level: u32) {
         let mut state = self.state.lock();
         let depends = depends && !state.is_log_in_doubt && !is_witness(self.own) && level >= BOOT_CHECK_LEVEL;

@@ -154,7 +154,7 @@ fn explain_wait(peers: &Peers) {
             seconds = local.sleep.periods.boot_wait.saturating_sub(local.uptime.elapsed()).as_secs(),
             "waiting to compare logs with the other replica, because the witness may have slept through the last writes. \
              If that replica doesn't answer in time, this one continues with the witness. If it answers but can't lead, \
-             repair or stop it"
+             repair it. Stopping it gives up the writes that only it has"
         );
     } else if is_on_its_own && let Some(lacking) = local.missing.newest_missing() {
         tracing::error!(

@@ -23,9 +23,9 @@ pub(crate) async fn choose_modes(route: Route) {
         let need = local.sleep.need();
         let situation = situation(&route, need);
         let mode = situation.as_ref().map_or(Mode::Awake, replica_mode);
-        // While it is merely awake, only a leader knows whether it depends on the witness.
-        if mode != Mode::Awake {
-            local.sleep.set_depends_on_witness(mode == Mode::Leaderless, local.store.level());
+        // A former leader may still have the record.
+        if mode == Mode::Asleep {
+            local.sleep.set_depends_on_witness(false, local.store.level());
         }
         let was_asleep = local.sleep.set_mode(mode) == Mode::Asleep;
         route.metrics.witness_asleep.set((mode == Mode::Asleep).into());

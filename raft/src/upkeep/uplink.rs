@@ -99,7 +99,8 @@ impl Uplink {
         let has_failed = last.problem.is_some();
 
         if !sleep_state.is_enabled() {
-            // `Sleep` forgets the option while this replica replays a membership from before the witness joined.
+            // A joining replica replays memberships from before the witness joined. `upkeep::sleep` then takes the witness for
+            // removed, and clears the option. Only another keepalive restores it.
             let has_forgotten_option = self.witness_had_sleep_option.load(Ordering::Relaxed);
             #[cfg(test)]
             let has_forgotten_option = has_forgotten_option && !Host::has_bug(Bug::ForgetsSleepOption);
@@ -128,7 +129,8 @@ impl Uplink {
         has_passed
     }
 
-    /// Returns the round trip, if the witness is asleep.
+    /// Reports the mode. If the witness has the sleep option, also tests the connection for entries and lets it skip. Returns the
+    /// round trip only while the witness sleeps, because entries may delay it otherwise.
     async fn exchange_keepalive(&self, witness: NodeId, patience: Wait) -> Result<Option<Duration>, String> {
         let peers = &self.route.peers;
         let sleep_state = &peers.local().sleep;

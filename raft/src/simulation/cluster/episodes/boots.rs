@@ -1,11 +1,13 @@
 //! Fixed episodes in which boxes boot while the witness has the sleep option.
 
+use std::sync::atomic::Ordering;
+
 use super::tests::play;
 use super::{Episode, FAILOVER_MILLIS, SMALL_BYTES, WITNESS};
 use crate::simulation::cluster::failover::{self, check, kill};
 use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::{SHORT_AUDIT, Site};
-use crate::simulation::cluster::{Cluster, Plan, RECOVERY_MILLIS, calm};
+use crate::simulation::cluster::{Cluster, Fault, Plan, RECOVERY_MILLIS, calm};
 
 /// How long a booted box waits for the other one, in milliseconds.
 const BOOT_WAIT_MILLIS: u64 = 24 * SHORT_AUDIT.as_millis() as u64;
@@ -64,7 +66,7 @@ fn shorter_log_never_wins_while_both_boxes_answer() {
         cluster.cut_off(intact, &[WITNESS]);
         cluster.run_for(1_000)?;
         let hang = 2 * BOOT_WAIT_MILLIS;
-        cluster.nodes[intact].host.disk.stall.store(hang, std::sync::atomic::Ordering::Relaxed);
+        cluster.nodes[intact].host.disk.stall.store(hang, Ordering::Relaxed);
         cluster.run_for(3_000)?;
 
         cluster.switch_on(lossy);
@@ -93,6 +95,51 @@ fn longer_log_wins_at_once_if_only_the_witness_connects_the_boxes() {
     }
     play_seeds(|cluster| boot_without_lan(cluster, cluster.leader()));
     play_seeds(|cluster| boot_without_lan(cluster, 1 - cluster.leader()));
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn longer_log_wins_if_the_uplink_returns_after_the_wait() {
+    play_seeds(|cluster| {
+        let lossy = cluster.leader();
+        let intact = 1 - lossy;
+        let revision = cluster.lose_last_writes(lossy)?;
+        cluster.cut_off(lossy, &[intact]);
+        let ends = cluster.network.now() + BOOT_WAIT_MILLIS + 2_000;
+        for (at, delay) in [(lossy, 0), (intact, 500)] {
+            cluster.begin(ends + delay, Fault::Cut(at, WITNESS));
+        }
+        cluster.switch_on(lossy);
+        cluster.nodes[intact].wakes_at = 0;
+        cluster.run_for(BOOT_WAIT_MILLIS)?;
+
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS)?;
+        cluster.write(intact, SMALL_BYTES, FAILOVER_MILLIS).map(drop)
+    });
+}
+
+/// The leader wants to wake the witness, but the uplink is down, and the slow follower gets the writes.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn box_waits_if_the_witness_never_heard_the_wake() {
+    play_seeds(|cluster| {
+        let lossy = cluster.leader();
+        cluster.run_for(4_000)?;
+        cluster.until_healthy()?;
+        cluster.cut_off(WITNESS, &[0, 1]);
+        cluster.nodes[1 - lossy].host.disk.sync_millis.store(1_200, Ordering::Relaxed);
+        cluster.begin(u64::MAX, Fault::SlowDisk(1 - lossy));
+        (0..2).try_for_each(|_| cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS).map(drop))?;
+        let image = cluster.copy_disk(lossy);
+        let revision = cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS)?;
+        (0..WITNESS).for_each(|at| kill(cluster, at));
+        cluster.install(lossy, &image);
+
+        cluster.heal();
+        cluster.nodes[1 - lossy].wakes_at = u64::MAX;
+        cluster.switch_on(lossy);
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS - 2_000)
+    });
 }
 
 /// The other box answers with a longer log but can't lead. The witness has those entries too.
@@ -134,6 +181,8 @@ fn survivor_of_a_failover_does_not_wait_after_a_restart() {
         cluster.cut_power(1 - survivor);
         for limit in [FAILOVER_MILLIS, START_MILLIS, START_MILLIS] {
             cluster.write(survivor, SMALL_BYTES, limit)?;
+            // A new leader first gives its follower time to answer.
+            cluster.run_for(1_500)?;
             cluster.crash(survivor, 0);
         }
         Ok(())
