@@ -19,6 +19,13 @@ UNPACKED_DNS = "/var/lib/containerd/*snapshotter*/snapshots/*/fs/usr/local/bin/c
 DELAY_WRITEBACK = "vm.dirty_writeback_centisecs=360000 vm.dirty_expire_centisecs=360000 vm.dirty_background_ratio=60 vm.dirty_ratio=80"
 # The kubelet starts once its images are imported.
 IMPORTED = "pidof kubelet"
+COMMAND_CGROUP = "/sys/fs/cgroup/command"
+# Stops the programs that could sync the whole disk before the power is off.
+FREEZE = f"""
+groups=$(echo {COMMAND_CGROUP}; find /sys/fs/cgroup/system.slice -maxdepth 1 -name 'kontiki*' -o -name containerd.service)
+for group in $groups; do echo 1 >$group/cgroup.freeze || [ ! -e $group ]; done
+for group in $groups; do while grep -qs 'frozen 0' $group/cgroup.events; do sleep 0.05; done; done
+"""
 # Leaves a node as it is before its kubelet first starts, but with the operator's image.
 REMOVE_PACKAGED_IMAGES = f"""
 systemctl stop kontiki-node-repair kontiki-kubelet
@@ -42,12 +49,13 @@ def cut_power_when(machine: BlankMachine, command: str, condition: str) -> None:
     committed the file system's journal. So new files exist, and are empty unless they were synced.
     """
     machine.run(
-        f"sysctl {DELAY_WRITEBACK}; rm -f unsynced synced; sync\n"
-        f"({command}) >/run/command.log 2>&1 &\n"
+        f"sysctl {DELAY_WRITEBACK}; rm -f unsynced synced; sync; mkdir {COMMAND_CGROUP}\n"
+        f"(echo $BASHPID >{COMMAND_CGROUP}/cgroup.procs; {command}) >/run/command.log 2>&1 &\n"
         f"until {condition}; do\n"
         "  [ -e /proc/$! ] || wait $! || { cat /run/command.log; exit 1; }\n"
         "  sleep 0.05\n"
         "done\n"
+        f"{FREEZE}\n"
         "echo data >unsynced; dd if=unsynced of=synced conv=fsync"
     )
     machine.switch_off()
