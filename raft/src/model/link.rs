@@ -22,6 +22,7 @@
 //! | `Request` | any other answer | 4 s + slack | the request fails, and its sender may repeat it |
 //! | `Callback` | the witness's test of its own connection | 3 s + slack | the rehearsal fails |
 //! | `CatchUp` | a woken witness's acknowledgment | 2 s + 2 × slack | the rehearsal fails |
+//! | `Keepalive` | its answer during sleep, with time to replace the connection | 4 s + 2 × slack | the witness is reported as not ready |
 //! | `Contact` | a keepalive and a rehearsal on request | 5 s + 2 × slack | the witness is reported as not ready |
 //!
 //! | fixed limit | for | then |
@@ -75,6 +76,7 @@ pub(crate) enum Wait {
     Request,
     Callback,
     CatchUp,
+    Keepalive,
     Contact,
 }
 
@@ -93,6 +95,7 @@ impl Wait {
             Wait::Request => millis(4000) + slack,
             Wait::Replication => MAX_TIMEOUT + slack,
             Wait::CatchUp => millis(2000) + 2 * slack,
+            Wait::Keepalive => millis(4000) + 2 * slack,
             Wait::Contact => millis(5000) + 2 * slack,
         }
     }

@@ -60,7 +60,7 @@ impl Peers {
         let ask = || async {
             let keepalive = local.sleep.next_keepalive(local.process, local.measurements.shortest_round_trip(id));
             // During a failover, even a very late answer is needed as a sample of the round trip.
-            let within = if local.sleep.pauses(id) { peer.control.limit(Wait::Request) } else { MAX_TIMEOUT };
+            let within = if local.sleep.pauses(id) { peer.control.limit(Wait::Keepalive) } else { MAX_TIMEOUT };
             peer.control.request::<_, KeepaliveAnswer>(KEEPALIVE, &keepalive, within).await
         };
         let (answer, round_trip) = self.time_answer(&peer, Lane::Control, patience, ask).await.map_err(|error| {
@@ -90,7 +90,7 @@ impl Peers {
         }
 
         let peer = self.get(id).ok_or("the witness is not a member")?;
-        let ask = || peer.bulk.call(WHO, Vec::new(), Instant::now() + peer.bulk.limit(Wait::Request));
+        let ask = || peer.bulk.call(WHO, Vec::new(), Instant::now() + peer.bulk.limit(Wait::Keepalive));
         // While the witness is awake, probes test this lane, and entries may be queued on it.
         let round_trip = if self.local().sleep.pauses(id) {
             self.time_answer(&peer, Lane::Bulk, patience, ask).await.map(|(_, round_trip)| Some(round_trip))

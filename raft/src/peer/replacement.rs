@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use kontiki_storage::level;
 use tokio::time::sleep;
 
 use super::health::Lane;
@@ -21,7 +22,8 @@ use crate::simulation::{Bug, Host};
 struct Progress {
     /// What has arrived from the peer.
     received: Option<u64>,
-    /// What the peer reports to have received on the bulk lane, where a request may wait behind a long message.
+    /// What an earlier release reports to have received on the bulk lane, because it sends no receipts for a long message.
+    /// The reports travel on the control lane, so they may be about the time before a connection fell silent.
     delivered: Option<u64>,
 }
 
@@ -73,7 +75,8 @@ impl Peers {
 
     fn progress(&self, id: NodeId, lane: Lane) -> Progress {
         let dialed = self.get(id).and_then(|peer| peer.link(lane).current());
-        let activity = self.local().health.activity(id).filter(|_| lane == Lane::Bulk);
+        let lacks_receipts = lane == Lane::Bulk && self.level_of(id) < Some(level::SKIPS);
+        let activity = self.local().health.activity(id).filter(|_| lacks_receipts);
         Progress {
             received: dialed.map(|dialed| dialed.connection.received()),
             delivered: activity.map(|activity| activity.delivered),

@@ -148,6 +148,20 @@ fn dropped_mappings_heal_on_a_slow_link() {
     play_all(&[Uplink::MOBILE], 2, |cluster| drop_mappings(cluster, Fault::Delay(3_000)));
 }
 
+/// The last entries before the loss arrive, but their answers don't.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn both_lanes_heal_together_on_a_slow_link() {
+    play_all(&[Uplink::MOBILE], 4, |cluster| {
+        let leader = cluster.lose_follower()?;
+        cluster.begin(u64::MAX, Fault::Delay(3_000));
+        cluster.keep_writing(leader, 15_000)?;
+        cluster.begin(u64::MAX, Fault::Delay(2_000));
+        cluster.begin_trouble(Trouble::NewPublicAddress);
+        cluster.write(leader, SMALL_BYTES, 25_000).map(drop)
+    });
+}
+
 #[test]
 #[ignore = "slow: tests/nightly seeds"]
 fn attempt_that_loses_its_mapping_gets_a_rival() {
