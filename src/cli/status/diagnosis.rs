@@ -156,9 +156,9 @@ fn remedy_for_unreachable(member: &Member, tolerance: &Tolerance) -> String {
         if !member.is_voter() {
             return format!("{name} seems to be waiting for enrollment. Repeat `kontiki witness add`.");
         }
-        let first_step = if can_remove { "Follow" } else { "Make sure that the replicas are healthy, then follow" };
+        let first_step = if can_remove { "follow" } else { "make sure that the replicas are healthy, then follow" };
         return format!(
-            "{name} seems to have lost its data. {first_step} \"Replace a witness\" in docs/operations/witness-server.md."
+            "{name} seems to have lost its data. If its directory can't be put back, {first_step} \"Replace a witness\" in docs/operations/witness-server.md."
         );
     }
 
@@ -282,7 +282,7 @@ mod tests {
             ("w1 doesn't answer: no answer in time", true, "slow or congested"),
             ("timed out connecting to w1:7100", true, "slow or congested"),
             ("w1 doesn't answer: w1:7100: Connection refused", true, "unreachable from n1: Connection refused"),
-            (alert, true, "lost its data. Follow \"Replace a witness\""),
+            (alert, true, "can't be put back, follow \"Replace a witness\""),
             (alert, false, "Repeat `kontiki witness add`"),
         ] {
             let replicas = json!([

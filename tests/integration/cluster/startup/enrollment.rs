@@ -125,7 +125,7 @@ fn enrolled_witness_that_was_wiped_gets_a_remedy_that_works() {
 
         n3.lose_disk();
         start_waiting(&mut n3, flags);
-        let status = wait_for_status(&n1, "n3 seems to have lost its data. Follow \"Replace a witness\"");
+        let status = wait_for_status(&n1, "n3 seems to have lost its data. If its directory can't be put back, follow");
         assert_has(&status, &["tolerates no further failure"]);
 
         // The remedy begins with `witness delete` and `witness create`, which do the same through systemd.
