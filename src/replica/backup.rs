@@ -26,10 +26,11 @@ use kontiki_storage::{Archive, Encryption, Outcome, Revision, Store, Transaction
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::loops::{MAX_STALL, WRITE_TIMEOUT};
+use super::loops::MAX_STALL;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_operations::keys::is_backup_key_revoked;
 use kontiki_operations::status::off_site::LOCAL_GAP;
@@ -107,12 +108,12 @@ impl Site for ReplicaSite {
     }
 
     fn fresh_view(&self) -> anyhow::Result<View> {
-        self.wait(async { Ok(kontiki_store::fresh_view(&self.replica, Instant::now() + WRITE_TIMEOUT).await?) })
+        self.wait(async { Ok(kontiki_store::fresh_view(&self.replica, store_deadline(&self.replica)).await?) })
     }
 
     fn commit(&self, transaction: Transaction) -> anyhow::Result<Option<Revision>> {
         let outcome =
-            self.wait(async { Ok(self.replica.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?) })?;
+            self.wait(async { Ok(self.replica.propose(transaction, store_deadline(&self.replica)).await?) })?;
         Ok(if let Outcome::Committed { revision } = outcome { Some(revision) } else { None })
     }
 

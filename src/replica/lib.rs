@@ -56,6 +56,7 @@ use kontiki_raft::Replica;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use assemble::{OpenedFiles, assemble};
@@ -82,6 +83,13 @@ use start::{AuthorizationFile, Prepared, Started};
 use threads::Threads;
 
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout of the replica's own reads and writes, with fast links and disks. After a timeout, the next round tries again.
+const MIN_STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A fixed limit would fail every round on a slow link, and keep the replica from starting.
+fn store_deadline(replica: &Replica) -> Instant {
+    Instant::now() + MIN_STORE_TIMEOUT + 2 * replica.slack()
+}
 
 /// Runs a replica until it fails or gets a signal. The caller runs on the serving threads.
 pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {

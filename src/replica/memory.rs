@@ -18,8 +18,8 @@ use kontiki_store::quota::{EXHAUSTED, Pressure, Quota};
 use tikv_jemalloc_ctl::{Access, AsName};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::loops::WRITE_TIMEOUT;
 use super::ticks;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_operations::settings::Published;
 use kontiki_resources::versions;
@@ -83,7 +83,7 @@ pub async fn share_exhaustion(server: Arc<Server>) {
     let news = server.context.replica.store().news(EXHAUSTED);
     loop {
         let change = news.next();
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let deadline = store_deadline(&server.context.replica);
         let is_any_exhausted = quota.share_exhaustion(proposer, deadline).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to report this replica's memory status to the other replicas");
             true

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kontiki_api::release::Release;
 use kontiki_api::version;
@@ -12,17 +11,14 @@ use kontiki_base::tasks;
 use kontiki_operations::{Server, faults};
 use kontiki_raft::{BarrierError, Replica};
 use kontiki_server::config::Config;
-use tokio::time::Instant;
 
 use crate::join::Joining;
 use crate::loops::Identity;
 use crate::pki::Pki;
 use crate::record_writer::RecordWriter;
+use crate::store_deadline;
 use crate::target::JoinTarget;
 use crate::{START_RETRY_INTERVAL, backup, catch_up, keys, loops, release};
-
-/// Timeout of the read barriers that a starting replica repeats until it has a quorum.
-const START_BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the replica is up to date, creates bootstrap objects, prints the ready message, and starts the
 /// background tasks. Fails if the data belongs to another cluster than the target of `--join`, or if the replica
@@ -90,7 +86,7 @@ pub(crate) async fn get_ready(
 
 pub(crate) async fn first_quorum(replica: &Replica) {
     loop {
-        match replica.read_barrier(Instant::now() + START_BARRIER_TIMEOUT).await {
+        match replica.read_barrier(store_deadline(replica)).await {
             Ok(_) => return,
             // The loss of the quorum is logged elsewhere.
             Err(BarrierError::NoQuorum) => tokio::time::sleep(START_RETRY_INTERVAL).await,

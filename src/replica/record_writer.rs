@@ -14,6 +14,7 @@ use super::records::{MemberRecord, Notes, Past, hex};
 use super::release::Follower;
 use super::settings::InForce;
 use super::ticks;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_operations::settings::{Difference, Published, shown};
 use kontiki_resources::release::stored;
@@ -24,7 +25,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_IDLE_PAUSE: Duration = Duration::from_secs(5);
 /// The interval at which files are written again, in case that has failed or somebody has replaced their directory.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct RecordWriter {
     server: Arc<Server>,
@@ -116,7 +116,7 @@ impl RecordWriter {
 
     async fn try_publish(&self) -> anyhow::Result<()> {
         let replica = &self.replica;
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let deadline = store_deadline(replica);
         let change = |view: &kontiki_storage::View| {
             // Overwriting an unreadable record would lose the other members' settings. The status reports the record.
             let before = Published::try_read(view).ok()?;

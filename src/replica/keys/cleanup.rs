@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::leader::commit;
-use crate::loops::WRITE_TIMEOUT;
+use crate::store_deadline;
 
 /// The shortest time between two sweeps of the holder records, unless a sweep makes progress.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ impl Cleanup {
 async fn delete_leftovers(server: &Server) -> anyhow::Result<()> {
     let replica = &server.context.replica;
     // The list of members is complete only after a read barrier.
-    let view = kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
+    let view = kontiki_store::fresh_view(replica, store_deadline(replica)).await?;
     let mut leftovers = of_former_members(&view, &keys::members(replica, &view));
     leftovers.extend(checklist::outdated_dismissals(server, &view));
     leftovers.extend(excess_receipts(&view, server.context.quota.budget_bytes()));

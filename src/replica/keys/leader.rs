@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::cleanup::Cleanup;
 use super::witness;
-use crate::loops::WRITE_TIMEOUT;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_operations::keys::{self, revocations, rotation};
 
@@ -102,7 +102,7 @@ impl Leader {
         }
         for Member { name, .. } in members.iter().filter(|member| !current.is_confirmed(member)) {
             let removal =
-                replica.manage(Operation::Remove { name: name.clone() }, Instant::now() + WRITE_TIMEOUT).await;
+                replica.manage(Operation::Remove { name: name.clone() }, store_deadline(&server.context.replica)).await;
             outcome = outcome.and(removal.with_context(|| format!("failed to remove {name}")));
         }
         let is_cleaning = self.cleanup.step(server).await.context("failed to delete obsolete internal records")?;
@@ -131,7 +131,7 @@ impl Leader {
 pub(super) async fn commit(server: &Server, transaction: Transaction) -> anyhow::Result<()> {
     if !transaction.writes.is_empty()
         && let Outcome::Committed { revision } =
-            server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?
+            server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?
     {
         server.context.replica.store().wait_for(revision).await;
     }

@@ -4,9 +4,8 @@
 use kontiki_api::error::Result;
 use kontiki_limits::compute;
 use kontiki_storage::{Condition, Revision, Transaction, View, Write};
-use tokio::time::Instant;
 
-use super::WRITE_TIMEOUT;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_resources::kinds::services;
 
@@ -21,7 +20,7 @@ pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
     // After a conflict, an object is still missing, although no address changes. So the next round checks again.
     let checked = if transactions.is_empty() { changed } else { checked };
     for transaction in transactions {
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
     }
     Ok(checked)
 }

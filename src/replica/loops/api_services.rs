@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
-use super::{TICK, WRITE_TIMEOUT, change_of};
+use super::{TICK, change_of};
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_resources::registry::DEFINITIONS;
 use kontiki_resources::selection::label_of;
@@ -187,7 +188,7 @@ async fn register(
             transactions.push(internal::delete(record));
         }
     }
-    let deadline = Instant::now() + WRITE_TIMEOUT;
+    let deadline = store_deadline(&server.context.replica);
     let propose = |transaction: Transaction| server.context.proposer.propose(transaction, deadline);
     for outcome in join_all(transactions.into_iter().map(propose)).await {
         // After a conflict, the next round continues with the new state.
@@ -269,7 +270,7 @@ async fn write(server: &Server, service: &ApiService, condition: &Condition) -> 
         }
         object.set(&["status", "conditions"], conditions);
     })?;
-    let outcome = server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    let outcome = server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
     if !matches!(outcome, Outcome::Committed { .. }) {
         return Err(ApiError::internal("the APIService was modified concurrently"));
     }

@@ -13,10 +13,11 @@ use kontiki_storage::{Compacted, Cursor, Key, Outcome, Record, Revision};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tokio::time::{Duration, sleep, timeout_at};
 
 use self::cleanup::Cleanup;
-use super::{TICK, WRITE_TIMEOUT, change_of};
+use super::{TICK, change_of};
+use crate::store_deadline;
 use crate::ticks;
 use kontiki_operations::Server;
 use kontiki_resources::registry::DEFINITIONS;
@@ -212,7 +213,7 @@ fn qualified_names(definition: &Value, path: [&str; 2]) -> Vec<String> {
 /// Writes the status and returns the revision. After a conflict, the event of the other write queues the definition again.
 async fn write(server: &Server, record: &Record, change: impl FnOnce(&mut Value)) -> Result<Revision> {
     let transaction = internal::update_status(&server.context.registry(), record, change)?;
-    match server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await? {
+    match server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await? {
         Outcome::Committed { revision } => Ok(revision),
         _ => Ok(0),
     }

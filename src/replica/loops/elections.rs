@@ -25,7 +25,8 @@ use serde_json::{Value, json};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{TICK, WRITE_TIMEOUT};
+use super::TICK;
+use crate::store_deadline;
 use kontiki_operations::Server;
 
 const CANDIDATES: &str = "leasecandidates.coordination.k8s.io";
@@ -166,7 +167,7 @@ async fn round(server: &Server, index: &mut CandidateIndex) -> Result<()> {
         }
     }
     while !writes.is_empty() {
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let deadline = store_deadline(&server.context.replica);
         let batch = writes.split_off(writes.len().saturating_sub(MAX_CONCURRENT_WRITES));
         // After a conflict, the next round continues with the new state.
         for outcome in join_all(batch.into_iter().map(|write| server.context.proposer.propose(write, deadline))).await {

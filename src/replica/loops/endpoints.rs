@@ -21,8 +21,8 @@ use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use super::WRITE_TIMEOUT;
 use super::identity::{ADDRESS, Identity, LABEL, lease_name};
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_operations::clocks::LEASE_TIMEOUT;
 use kontiki_operations::virtual_ip::LEASES;
@@ -85,7 +85,7 @@ impl Reconciler {
         }
         for transaction in transactions {
             // After a conflict, the next round continues with the new state.
-            server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+            server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
         }
         Ok(())
     }
@@ -198,7 +198,7 @@ pub async fn ensure_service(server: &Server, identity: &Identity) -> Result<()> 
     service(server, &registry, &view, identity.address.port(), &mut transactions)?;
     for transaction in transactions {
         // In a conflict, another replica has created it.
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
     }
     Ok(())
 }

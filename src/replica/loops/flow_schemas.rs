@@ -13,7 +13,8 @@ use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use super::{TICK, WRITE_TIMEOUT, change_of};
+use super::{TICK, change_of};
+use crate::store_deadline;
 use crate::ticks;
 use kontiki_operations::Server;
 
@@ -133,7 +134,7 @@ async fn settle(server: &Server, view: &View, queue: &mut SchemaQueue, updates: 
 
         let transaction = internal::update(&registry, record, |object| set(object, wanted))?;
         // After a conflict, the next round continues with the new state.
-        let outcome = server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        let outcome = server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
         if matches!(outcome, Outcome::Committed { .. }) {
             updates.record(uid);
         }

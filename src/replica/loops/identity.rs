@@ -15,7 +15,8 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{TICK, WRITE_TIMEOUT, clocks, endpoints};
+use super::{TICK, clocks, endpoints};
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_server::config::hostname;
 use kontiki_virtual_ip::report::Reports;
@@ -91,7 +92,11 @@ impl Identity {
             })?,
         };
         // After a conflict, the next round continues with the new state.
-        server.context.proposer.propose_deferred(transaction, delay, Instant::now() + delay + WRITE_TIMEOUT).await?;
+        server
+            .context
+            .proposer
+            .propose_deferred(transaction, delay, store_deadline(&server.context.replica) + delay)
+            .await?;
         Ok(())
     }
 

@@ -10,9 +10,8 @@ use kontiki_storage::Key;
 use kontiki_store::internal;
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-use super::WRITE_TIMEOUT;
+use crate::store_deadline;
 use kontiki_operations::Server;
 
 /// The maximum number of queued Secrets. If the queue is full, the next use of a token queues it again.
@@ -38,6 +37,6 @@ async fn label_one(server: &Server, key: &Key) -> Result<()> {
     let label = |secret: &mut Value| secret.set(&["metadata", "labels", LAST_USED], day(&now));
     let transaction = internal::update(&server.context.registry(), record, label)?;
     // After a conflict, the next use of the token tries again.
-    server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
     Ok(())
 }

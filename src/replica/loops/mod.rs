@@ -28,6 +28,7 @@ pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use crate::bootstrap::{self, Scope};
+use crate::store_deadline;
 use crate::ticks;
 use kontiki_operations::{Server, status, top};
 use kontiki_resources::versions;
@@ -39,8 +40,6 @@ const TICK: Duration = Duration::from_secs(1);
 pub(super) const MAX_STALL: Duration = Duration::from_secs(300);
 /// The interval at which deleted bootstrap objects are restored.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(60);
-/// Timeout for internal writes. After a timeout, the next round tries again.
-pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of expired objects that are deleted in one round.
 const MAX_EXPIRED_PER_ROUND: usize = 1024;
 
@@ -128,14 +127,14 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
             }
         }
         expire(&server).await;
-        server.context.quota.compact(Instant::now() + WRITE_TIMEOUT).await;
+        server.context.quota.compact(store_deadline(&server.context.replica)).await;
     }
 }
 
 /// Deletes expired objects.
 async fn expire(server: &Server) {
     let expired = server.context.replica.store().expired(unix_now(), MAX_EXPIRED_PER_ROUND);
-    let deadline = Instant::now() + WRITE_TIMEOUT;
+    let deadline = store_deadline(&server.context.replica);
     let removals = expired.into_iter().map(|(key, revision)| {
         let transaction =
             Transaction { conditions: vec![Condition::At(key.clone(), revision)], writes: vec![Write::Delete { key }] };

@@ -209,6 +209,13 @@ def delay(shop: Shop) -> None:
     shop.link.quality = Quality(round_trip_seconds=2)
     shop.network.reconnect("203.0.113.102")
     report_pause("from a new public address, with round trips of 2 s")
+
+    # Connecting, the election and the startup's own requests take about twenty round trips.
+    shop.link.quality = Quality(round_trip_seconds=5)
+    shop.power_off(leader)
+    shop.boot(leader)
+    seconds = wait_until("the survivor serves", lambda: shop.write(leader, timeout=RESUME_SECONDS), 300, pause=1)
+    shop.report("first write after a reboot, with round trips of 5 s", seconds, "s", 150)
     shop.link.quality = Quality()
     shop.boot(other(leader))
 

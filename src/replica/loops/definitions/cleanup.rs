@@ -17,9 +17,9 @@ use kontiki_storage::{Condition, Kept, Key, Outcome, Record, Revision, Transacti
 use kontiki_store::{decode_stored, internal};
 use prometheus::IntCounter;
 use serde_json::Value;
-use tokio::time::Instant;
 
-use super::{WRITE_TIMEOUT, write};
+use super::write;
+use crate::store_deadline;
 use kontiki_operations::Server;
 use kontiki_resources::versions::batches;
 
@@ -93,7 +93,7 @@ impl Cleanup {
 
             let written: Vec<Key> = writes.iter().map(|write| write.key().clone()).collect();
             let transaction = Transaction { conditions, writes };
-            let outcome = server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+            let outcome = server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
             if !matches!(outcome, Outcome::Committed { .. }) {
                 self.conflicted.extend(written);
             }
@@ -121,7 +121,7 @@ async fn finish(server: &Server, record: &Record, prefix: String) -> Result<()> 
         })?
     };
     transaction.conditions.push(Condition::EmptyPrefix(prefix));
-    server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    server.context.proposer.propose(transaction, store_deadline(&server.context.replica)).await?;
     Ok(())
 }
 
