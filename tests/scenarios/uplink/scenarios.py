@@ -210,7 +210,7 @@ def delay(shop: Shop) -> None:
     shop.network.reconnect("203.0.113.102")
     report_pause("from a new public address, with round trips of 2 s")
 
-    # Connecting, the election and the startup's own requests take about twenty round trips.
+    # Connecting, the election and the startup's own requests take about twelve round trips.
     shop.link.quality = Quality(round_trip_seconds=5)
     shop.power_off(leader)
     shop.boot(leader)
