@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use kontiki_storage::{Encryption, KeyId, Revision, create_private_dir, sync_dir};
+use kontiki_storage::{Encryption, KeyId, Revision, create_private_dir, create_private_subdir, sync_dir};
 
 use crate::block::{self, Block, Span};
 use crate::change::{Change, Version};
@@ -190,7 +190,7 @@ impl Segments {
         self.all = VecDeque::new();
         self.appending = None;
         Segments::delete_all(&self.directory)?;
-        create_private_dir(&self.directory)
+        create_private_subdir(&self.directory)
     }
 
     /// Removes a key's earlier versions from disk, but keeps who changed it and when. Returns the number of purged versions,

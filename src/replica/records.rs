@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use kontiki_raft::StartError;
-use kontiki_storage::create_private_dir;
+use kontiki_storage::{create_private_dir, create_private_subdir};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +66,7 @@ impl MemberRecord {
     }
 
     pub fn write(&self, dir: &Path, name: &str) -> anyhow::Result<()> {
+        create_private_subdir(dir).with_context(|| dir.display().to_string())?;
         write(&MemberRecord::file(dir, name), self)
     }
 
@@ -159,9 +160,6 @@ pub fn write(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string_pretty(content)? + "\n";
     if std::fs::read_to_string(path).is_ok_and(|existing| existing == text) {
         return Ok(());
-    }
-    if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
-        create_private_dir(dir).with_context(|| dir.display().to_string())?;
     }
     // Replicas that share a directory may have different users.
     Ok(kontiki_pki::write(path, &text, 0o644)?)

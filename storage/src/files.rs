@@ -14,6 +14,17 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     create_dirs(path, &mut sync_dir)
 }
 
+/// Like [`create_private_dir`], but fails without the parent. A running member must not recreate a data directory that was
+/// moved away: `mv restored data` would then put the operator's files inside it.
+#[doc(hidden)]
+pub fn create_private_subdir(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Ok(()) => sync_dir(&path.join("..")),
+        Err(_) if path.is_dir() => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 /// A synced file is lost with its directory, unless the entry of that directory in its parent was synced too.
 fn create_dirs(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     if path.as_os_str().is_empty() || path.is_dir() {

@@ -59,7 +59,7 @@ pub use encryption::{Content, DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyrin
 pub use error::{Fatal, OpenError};
 pub use event::{Compacted, Cursor, Event, News};
 #[doc(hidden)]
-pub use files::{LiveFiles, can_create, can_open, limit_housekeeping_files};
+pub use files::{LiveFiles, can_create, can_open, create_private_subdir, limit_housekeeping_files};
 pub use files::{Presence, create_private_dir, rewrite_files, sync_dir};
 pub use key::{Key, Revision};
 pub use meter::{DatabaseStats, Meter};

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::backup::{MAPS, fails, put};
 use super::machine::{Machine, machines, run};
-use crate::support::{assert_has, logged, wait_until};
+use crate::support::{assert_has, logged};
 
 const DATA: &str = "disk/data";
 const RESTORE: &str = "snapshot restore saved --name n1";
@@ -67,6 +67,19 @@ fn no_command_writes_to_the_path_of_a_running_replica() {
     }
 }
 
+/// `mv` would put the operator's next directory inside a recreated one.
+#[test]
+fn replica_does_not_recreate_its_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut n1 = start(dir, "data");
+    shell(dir, "mv data old");
+    n1.wait_for("the change history was reset");
+    n1.stop();
+    assert_eq!(shell(dir, "find . -path './data/*' -o -path ./data"), "");
+    expect_intact(dir, n1, "old");
+}
+
 #[test]
 fn replica_exits_without_a_flush_when_other_data_is_moved_to_its_path() {
     for is_stopped_at_once in [false, true] {
@@ -79,7 +92,7 @@ fn replica_exits_without_a_flush_when_other_data_is_moved_to_its_path() {
 
         shell(dir, "mv data old; mv new data");
         if !is_stopped_at_once {
-            wait_until("the exit", || n1.log().contains("was replaced while this member was running"));
+            n1.wait_for("was replaced while this member was running");
         }
         assert_eq!(n1.stop().code(), Some(1), "{}", n1.log());
         assert_eq!(checksums("data"), restored);
