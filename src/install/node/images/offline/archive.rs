@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use crate::machine::Machine;
 use crate::node::containerd::Config;
 use crate::node::images::layers::{MAX_JSON_BYTES, is_compressed, open_tar};
-use crate::node::images::store::blob_path;
+use crate::node::images::store::{blob_path, full_tag};
 
 const BLOCK_BYTES: u64 = 4096;
 /// A guess, because we can't read such a layer.
@@ -21,10 +21,14 @@ const ZSTD_RATIO: u64 = 4;
 /// The files that list the images, in the formats of `docker save` and of OCI.
 const DOCKER_INDEX: &str = "manifest.json";
 const OCI_INDEX: &str = "index.json";
+/// The annotations in [`OCI_INDEX`] from which containerd takes an image's name.
+const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 #[derive(Default)]
 pub struct Contents {
+    /// The full names that an import may give to its images.
+    pub image_names: BTreeSet<String>,
     /// The regular files by name.
     members: BTreeMap<String, Member>,
     /// The names of the layers in [`DOCKER_INDEX`].
@@ -114,8 +118,15 @@ impl Contents {
     fn add_json(&mut self, name: &str, json: &Value) {
         let strings = |list: &[Value]| Vec::from_iter(list.iter().filter_map(Value::as_str).map(str::to_owned));
         if name == DOCKER_INDEX {
-            let images = json.as_array().into_iter().flatten();
-            self.listed_layers.extend(images.flat_map(|image| strings(image.list_at(&["Layers"]))));
+            for image in json.as_array().into_iter().flatten() {
+                self.listed_layers.extend(strings(image.list_at(&["Layers"])));
+                self.image_names.extend(strings(image.list_at(&["RepoTags"])).iter().filter_map(|tag| full_tag(tag)));
+            }
+        } else if name == OCI_INDEX {
+            for image in json.list_at(&["manifests"]) {
+                let names = NAME_ANNOTATIONS.iter().filter_map(|key| image["annotations"][key].as_str());
+                self.image_names.extend(names.filter_map(full_tag));
+            }
         } else if json["rootfs"].is_object() {
             self.layer_digests.extend(strings(json.list_at(&["rootfs", "diff_ids"])));
             self.architectures.extend(json["architecture"].as_str().map(str::to_owned));
@@ -189,6 +200,18 @@ mod tests {
         let layer = gzip(&tar_of(&[("zeros", &[0; 1 << 20]), ("small", b"1")]));
         let contents = Contents::read(&tar_of(&[("layer", &layer), ("index.json", b"{}")])[..]).unwrap();
         assert_eq!(contents.members["layer"].disk_bytes, layer.len() as u64 + (1 << 20) + BLOCK_BYTES);
+    }
+
+    #[test]
+    fn names_are_read_from_both_kinds_of_index() {
+        let docker = json!([{"RepoTags": ["redis:7"]}]).to_string();
+        let oci =
+            json!({"manifests": NAME_ANNOTATIONS.map(|key| json!({"annotations": {key: format!("{key}/web:1")}}))});
+        let archive = tar_of(&[(DOCKER_INDEX, docker.as_bytes()), (OCI_INDEX, oci.to_string().as_bytes())]);
+        assert_eq!(
+            Vec::from_iter(Contents::read(&archive[..]).unwrap().image_names),
+            ["docker.io/library/redis:7", "io.containerd.image.name/web:1", "org.opencontainers.image.ref.name/web:1"]
+        );
     }
 
     #[test]

@@ -130,13 +130,17 @@ impl Importer {
         if !attempts.pacing.try_attempt(machine.elapsed()) {
             return Ok(());
         }
-        if attempts.contents.is_none() {
-            let contents = attempts.contents.insert(Contents::read(machine.open(&path)?)?);
-            disk::ensure_room(machine, &config, contents.new_bytes(machine, &config)?)?;
-        }
+        let contents = match &mut attempts.contents {
+            Some(contents) => contents,
+            unread => {
+                let contents = unread.insert(Contents::read(machine.open(&path)?)?);
+                disk::ensure_room(machine, &config, contents.new_bytes(machine, &config)?)?;
+                contents
+            }
+        };
 
         // If the power fails from here on, the next import repairs the files.
-        state.begin_import(name);
+        state.begin_import(name, &contents.image_names);
         state.save(machine)?;
         let imported = import(machine, &config, &path)?;
         let list = imported.keys().cloned().collect::<Vec<_>>().join(", ");

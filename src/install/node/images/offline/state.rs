@@ -1,6 +1,6 @@
 //! Remembers which images each archive has, so that a boot imports nothing again. Losing this file only costs those imports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,17 @@ struct Archive {
     imported_version: Option<String>,
     /// From the last import that has finished. They stay pinned if the file is replaced with a broken one.
     images: Digests,
+    /// The names that an import may have taken before it failed or was interrupted.
+    #[serde(default)]
+    unconfirmed: BTreeSet<String>,
     error: Option<String>,
+}
+
+impl Archive {
+    /// Whether containerd may have an image of this archive in the place of `image` with this digest.
+    fn may_shadow(&self, image: &str, digest: &str) -> bool {
+        self.unconfirmed.contains(image) || self.images.get(image).is_some_and(|own| own != digest)
+    }
 }
 
 impl State {
@@ -79,19 +89,22 @@ impl State {
     pub fn keep_only(&mut self, names: &[String]) {
         let removed: Vec<_> = self.0.extract_if(.., |name, _| !names.contains(name)).collect();
         for (_, archive) in removed {
-            self.reimport_shadowed_archives(&archive.images);
+            self.reimport_archives_shadowed_by(&archive);
         }
     }
 
-    pub fn begin_import(&mut self, name: &str) {
-        self.0.entry(name.into()).or_default().imported_version = None;
+    pub fn begin_import(&mut self, name: &str, image_names: &BTreeSet<String>) {
+        let archive = self.0.entry(name.into()).or_default();
+        archive.imported_version = None;
+        archive.unconfirmed.extend(image_names.iter().cloned());
     }
 
     pub fn finish_import(&mut self, name: &str, version: &str, images: Digests) {
-        let mut dropped = self.0.remove(name).unwrap_or_default().images;
-        dropped.retain(|image, _| !images.contains_key(image));
-        self.reimport_shadowed_archives(&dropped);
-        self.0.insert(name.into(), Archive { imported_version: Some(version.into()), images, error: None });
+        let mut dropped = self.0.remove(name).unwrap_or_default();
+        dropped.images.retain(|image, _| !images.contains_key(image));
+        dropped.unconfirmed.retain(|image| !images.contains_key(image));
+        self.reimport_archives_shadowed_by(&dropped);
+        self.0.insert(name.into(), Archive { imported_version: Some(version.into()), images, ..Archive::default() });
     }
 
     /// Returns whether the error is new.
@@ -104,10 +117,10 @@ impl State {
         if had_error { self.save(machine) } else { Ok(()) }
     }
 
-    /// These images may have taken their names from the images of other archives, which are therefore imported again.
-    fn reimport_shadowed_archives(&mut self, images: &Digests) {
+    /// The images of `gone` may have taken their names from those of other archives, which are therefore imported again.
+    fn reimport_archives_shadowed_by(&mut self, gone: &Archive) {
         for archive in self.0.values_mut() {
-            if archive.images.iter().any(|(image, digest)| images.get(image).is_some_and(|other| other != digest)) {
+            if archive.images.iter().any(|(image, digest)| gone.may_shadow(image, digest)) {
                 archive.imported_version = None;
             }
         }
