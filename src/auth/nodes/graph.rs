@@ -1,18 +1,15 @@
 //! The graph behind the Node authorizer: from nodes to their pods, and from pods to the objects they refer to.
 
-use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeSet, HashMap};
-use std::hash::{Hash, Hasher};
-use std::sync::Arc;
 
-use kontiki_api::codec::partial::{may_have_member, without_managed_fields};
-use kontiki_api::kinds::core::pods::admission::is_mirror;
+use kontiki_api::codec::partial::without_managed_fields;
 use kontiki_api::kinds::core::pods::references;
 use kontiki_api::object::Fields;
-use kontiki_storage::{Key, Record};
+use kontiki_storage::{Key, Record, View};
 use kontiki_store::informer::Index;
-use serde::Deserialize;
 use serde_json::Value;
+
+use super::pods::{NodeName, Pods};
 
 const PODS: &str = "pods";
 const VOLUMES: &str = "persistentvolumes";
@@ -20,15 +17,10 @@ const ATTACHMENTS: &str = "volumeattachments.storage.k8s.io";
 const SLICES: &str = "resourceslices.resource.k8s.io";
 const CERTIFICATE_REQUESTS: &str = "podcertificaterequests.certificates.k8s.io";
 
-type NodeName = Arc<str>;
-
 /// Objects are identified by their keys in the store, such as `secrets/default/a`.
 #[derive(Default)]
 pub struct Graph {
-    /// The pods that are bound to a node.
-    pods: HashMap<Key, Pod>,
-    /// For each referenced object, the nodes that need it.
-    users: HashMap<Key, Users>,
+    pods: Pods,
     volumes: HashMap<Key, Volume>,
     /// For each secret, the persistent volumes that need it for mounting.
     volumes_by_secret: HashMap<Key, BTreeSet<Key>>,
@@ -36,94 +28,24 @@ pub struct Graph {
     assigned: HashMap<Key, NodeName>,
 }
 
-struct Pod {
-    node: NodeName,
-    /// A hash of the fields that contain references; see [`fingerprint`].
-    fingerprint: u64,
-    references: Vec<Key>,
-}
-
 struct Volume {
     claim: Key,
     secrets: Vec<Key>,
 }
 
-/// The nodes whose pods refer to an object, sorted by name, with the number of these pods.
-#[derive(Default)]
-struct Users(Vec<(NodeName, u32)>);
-
-impl Users {
-    fn find(&self, node: &str) -> Result<usize, usize> {
-        self.0.binary_search_by(|(name, _)| (**name).cmp(node))
-    }
-
-    fn add(&mut self, node: &NodeName) {
-        match self.find(node) {
-            Ok(at) => self.0[at].1 += 1,
-            Err(at) => self.0.insert(at, (node.clone(), 1)),
-        }
-    }
-
-    fn remove(&mut self, node: &str) {
-        if let Ok(at) = self.find(node) {
-            self.0[at].1 -= 1;
-            if self.0[at].1 == 0 {
-                self.0.remove(at);
-            }
-        }
-    }
-}
-
 impl Graph {
-    /// Whether the node needs the object with this key.
-    pub fn relates(&self, node: &str, key: &str) -> bool {
-        let table = key.split('/').next().unwrap_or_default();
-        let uses = |key: &str| self.users.get(key).is_some_and(|users| users.find(node).is_ok());
-        let mounts = |volume: &str| self.volumes.get(volume).is_some_and(|volume| uses(volume.claim.as_str()));
-        match table {
-            PODS => self.pods.get(key).is_some_and(|pod| &*pod.node == node),
-            VOLUMES => mounts(key),
+    /// Whether the node needs the object with this key. `view` must be at least as new as the graph.
+    pub fn relates(&self, node: &str, key: &str, view: &View) -> bool {
+        let claim_of = |volume: &str| self.volumes.get(volume).map(|volume| volume.claim.as_str());
+        match key.split('/').next().unwrap_or_default() {
+            PODS => self.pods.is_bound_to(node, key),
+            VOLUMES => claim_of(key).is_some_and(|claim| self.pods.references_of(node, view).has(node, claim)),
             ATTACHMENTS | SLICES | CERTIFICATE_REQUESTS => self.assigned.get(key).is_some_and(|name| &**name == node),
             _ => {
+                let references = self.pods.references_of(node, view);
                 let volumes = self.volumes_by_secret.get(key).into_iter().flatten();
-                uses(key) || volumes.into_iter().any(|volume| mounts(volume.as_str()))
-            }
-        }
-    }
-
-    fn put_pod(&mut self, record: &Record) {
-        let known = self.pods.get(&record.key).map(|pod| pod.fingerprint);
-        let fingerprint = match fingerprint(&record.value) {
-            Ok(fingerprint) if fingerprint == known => return,
-            Ok(fingerprint) => fingerprint,
-            Err(error) => {
-                tracing::error!(key = %record.key, %error, "failed to decode pod");
-                None
-            }
-        };
-        self.remove_pod(&record.key);
-        let Some(fingerprint) = fingerprint else { return };
-        let Some(pod) = read(record) else { return };
-        let node: NodeName = pod.text_at(&["spec", "nodeName"]).into();
-        let mut references = references_of(&pod);
-        for key in &mut references {
-            // Many pods refer to the same objects, so they share the keys.
-            if let Some((known, _)) = self.users.get_key_value(key.as_str()) {
-                *key = known.clone();
-            }
-            self.users.entry(key.clone()).or_default().add(&node);
-        }
-        self.pods.insert(record.key.clone(), Pod { node, fingerprint, references });
-    }
-
-    fn remove_pod(&mut self, key: &Key) {
-        let Some(pod) = self.pods.remove(key) else { return };
-        for key in &pod.references {
-            if let Some(users) = self.users.get_mut(key) {
-                users.remove(&pod.node);
-                if users.0.is_empty() {
-                    self.users.remove(key);
-                }
+                let mut claims = volumes.filter_map(|volume| claim_of(volume.as_str()));
+                references.has(node, key) || claims.any(|claim| references.has(node, claim))
             }
         }
     }
@@ -162,7 +84,7 @@ impl Index for Graph {
 
     fn put(&mut self, table: &str, record: &Record) {
         match table {
-            PODS => self.put_pod(record),
+            PODS => self.pods.put(record),
             VOLUMES => self.put_volume(record),
             _ => {
                 let object = read(record).unwrap_or_default();
@@ -176,7 +98,7 @@ impl Index for Graph {
 
     fn remove(&mut self, table: &str, key: &Key) {
         match table {
-            PODS => self.remove_pod(key),
+            PODS => self.pods.remove(key),
             VOLUMES => self.remove_volume(key),
             _ => drop(self.assigned.remove(key)),
         }
@@ -184,10 +106,7 @@ impl Index for Graph {
 
     fn clear(&mut self, table: &str) {
         match table {
-            PODS => {
-                self.pods.clear();
-                self.users.clear();
-            }
+            PODS => self.pods = Pods::default(),
             VOLUMES => {
                 self.volumes.clear();
                 self.volumes_by_secret.clear();
@@ -197,7 +116,7 @@ impl Index for Graph {
     }
 }
 
-fn read(record: &Record) -> Option<Value> {
+pub(super) fn read(record: &Record) -> Option<Value> {
     let read = serde_json::from_slice(&without_managed_fields(&record.value));
     read.inspect_err(|error| tracing::error!(key = %record.key, %error, "failed to decode object")).ok()
 }
@@ -206,72 +125,12 @@ fn key(table: &str, namespace: &str, name: &str) -> Key {
     format!("{table}/{namespace}/{name}").into()
 }
 
-/// Hashes the fields of a pod that decide what its node may read. Returns `None` if the pod isn't bound. References of
-/// a bound pod only change with ephemeral containers and generated claims, so most updates need no further work.
-fn fingerprint(pod: &[u8]) -> Result<Option<u64>, serde_json::Error> {
-    #[derive(Deserialize)]
-    struct Pod {
-        metadata: Metadata,
-        spec: Spec,
-        #[serde(default)]
-        status: Status,
-    }
-    #[derive(Deserialize)]
-    struct Metadata {
-        uid: Option<Value>,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Spec {
-        node_name: Option<Value>,
-        ephemeral_containers: Option<Value>,
-    }
-    #[derive(Deserialize, Default)]
-    #[serde(rename_all = "camelCase")]
-    struct Status {
-        resource_claim_statuses: Option<Value>,
-        extended_resource_claim_status: Option<Value>,
-    }
-
-    // Every replica sees every new pod, and most are created unbound.
-    if !may_have_member(pod, "nodeName") {
-        return Ok(None);
-    }
-    let Pod { metadata, spec, status } = serde_json::from_slice(pod)?;
-    let Some(node) = spec.node_name.filter(|name| name != "") else { return Ok(None) };
-    let mut hasher = DefaultHasher::new();
-    let Status { resource_claim_statuses: claims, extended_resource_claim_status: extended } = status;
-    [metadata.uid, Some(node), spec.ephemeral_containers, claims, extended].hash(&mut hasher);
-    Ok(Some(hasher.finish()))
-}
-
-/// The keys of all objects that a pod lets its node read, without duplicates.
-fn references_of(pod: &Value) -> Vec<Key> {
-    // Nodes create mirror pods themselves. Admission refuses mirror pods with references; this is a second line of
-    // defence.
-    if is_mirror(pod) {
-        return Vec::new();
-    }
-    let namespace = pod.text_at(&["metadata", "namespace"]);
-    let mut keys = Vec::new();
-    let mut add = |table: &str, name: &str| keys.push(format!("{table}/{namespace}/{name}"));
-    let account = pod.text_at(&["spec", "serviceAccountName"]);
-    if !account.is_empty() {
-        add("serviceaccounts", account);
-    }
-    references::secrets(pod).iter().for_each(|name| add("secrets", name));
-    references::config_maps(pod).iter().for_each(|name| add("configmaps", name));
-    references::volume_claims(pod).iter().for_each(|name| add("persistentvolumeclaims", name));
-    references::resource_claims(pod).iter().for_each(|name| add("resourceclaims.resource.k8s.io", name));
-    keys.sort_unstable();
-    keys.dedup();
-    keys.into_iter().map(Key::from).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use kontiki_storage::{Command, LogPosition, Options, Proposal, Store, Transaction, Write};
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -307,6 +166,11 @@ mod tests {
         }
     }
 
+    fn relates(informer: &Informer<Graph>, store: &Store, node: &str, key: &str) -> bool {
+        informer.catch_up();
+        informer.read().relates(node, key, &store.view())
+    }
+
     fn pod(name: &str, node: &str, volume: Value) -> Value {
         json!({
             "metadata": {"name": name, "namespace": "x", "uid": format!("uid-of-{name}")},
@@ -321,10 +185,8 @@ mod tests {
         cluster.put("pods/x/early", pod("early", "a", secret()));
         let stopping = CancellationToken::new();
         let informer = Informer::<Graph>::start(&cluster.store, &stopping);
-        let related = |node: &str, key: &str| {
-            informer.catch_up();
-            informer.read().relates(node, key)
-        };
+        let store = cluster.store.clone();
+        let related = |node: &str, key: &str| relates(&informer, &store, node, key);
         assert!(
             related("a", "pods/x/early") && related("a", "secrets/x/s") && related("a", "serviceaccounts/x/default")
         );
@@ -336,7 +198,7 @@ mod tests {
         assert!(related("a", "secrets/x/s") && !related("a", "pods/x/early"));
         cluster.delete("pods/x/late");
         assert!(!related("a", "secrets/x/s"));
-        assert!(informer.read().users.is_empty());
+        assert!(informer.read().pods.is_empty());
         stopping.cancel();
     }
 
@@ -344,10 +206,8 @@ mod tests {
     async fn volumes_are_reachable_through_claims() {
         let mut cluster = Cluster::new();
         let informer = Informer::<Graph>::start(&cluster.store, &CancellationToken::new());
-        let related = |node: &str, key: &str| {
-            informer.catch_up();
-            informer.read().relates(node, key)
-        };
+        let store = cluster.store.clone();
+        let related = |node: &str, key: &str| relates(&informer, &store, node, key);
         let csi = json!({"nodePublishSecretRef": {"namespace": "y", "name": "key"}});
         let volume = json!({"spec": {"claimRef": {"namespace": "x", "name": "c"}, "csi": csi}});
         cluster.put("persistentvolumes/v", volume);
@@ -367,10 +227,8 @@ mod tests {
     async fn updates_of_bound_pods_add_references() {
         let mut cluster = Cluster::new();
         let informer = Informer::<Graph>::start(&cluster.store, &CancellationToken::new());
-        let related = |key: &str| {
-            informer.catch_up();
-            informer.read().relates("a", key)
-        };
+        let store = cluster.store.clone();
+        let related = |key: &str| relates(&informer, &store, "a", key);
         let mut unbound = pod("p", "", json!({}));
         cluster.put("pods/x/p", unbound.clone());
         assert!(!related("pods/x/p"));
@@ -394,7 +252,46 @@ mod tests {
         let mut mirror = pod("p", "a", json!({"name": "v", "secret": {"secretName": "s"}}));
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
         cluster.put("pods/x/p", mirror);
+        let related = |key: &str| relates(&informer, &cluster.store, "a", key);
+        assert!(related("pods/x/p") && !related("secrets/x/s"));
+    }
+
+    /// The informer lags at random, so that pods are also decoded from a view that is ahead of it.
+    #[tokio::test]
+    async fn answers_follow_the_current_pods_whenever_nodes_have_asked() {
+        const NODES: [&str; 3] = ["", "a", "b"];
+        let mut cluster = Cluster::new();
+        let informer = Informer::<Graph>::start(&cluster.store, &CancellationToken::new());
+        let mut random = StdRng::seed_from_u64(1);
+        // The node and the secret of each pod.
+        let mut model = HashMap::new();
+        for _ in 0..3000 {
+            let key = format!("pods/x/{}", random.random_range(0..4));
+            let node = NODES[random.random_range(0..NODES.len())];
+            let secret = random.random_range(0..3).to_string();
+            let secret_key = format!("secrets/x/{secret}");
+            match random.random_range(0..5) {
+                0 | 1 => {
+                    let mut pod = pod("p", node, json!({"name": "v", "secret": {"secretName": secret}}));
+                    pod["metadata"]["labels"] = json!({"nodeName": "a"});
+                    cluster.put(&key, pod);
+                    model.insert(key, (node, secret));
+                }
+                2 => {
+                    cluster.delete(&key);
+                    model.remove(&key);
+                }
+                3 => _ = informer.read().relates(node, &secret_key, &cluster.store.view()),
+                _ => {
+                    let is_needed = !node.is_empty() && model.values().any(|pod| *pod == (node, secret.clone()));
+                    let is_bound = !node.is_empty() && model.get(&key).is_some_and(|(bound, _)| *bound == node);
+                    assert_eq!(relates(&informer, &cluster.store, node, &secret_key), is_needed);
+                    assert_eq!(relates(&informer, &cluster.store, node, &key), is_bound);
+                }
+            }
+        }
+        model.keys().for_each(|key| cluster.delete(key));
         informer.catch_up();
-        assert!(informer.read().relates("a", "pods/x/p") && !informer.read().relates("a", "secrets/x/s"));
+        assert!(informer.read().pods.is_empty());
     }
 }

@@ -5,6 +5,7 @@
 //! The authorizer grants these, and the admission plugin NodeRestriction limits them.
 
 mod graph;
+mod pods;
 
 use std::sync::Arc;
 
@@ -30,6 +31,7 @@ pub fn node_of(user: &User) -> Option<&str> {
 
 pub struct NodeAuthorizer {
     graph: Arc<Informer<Graph>>,
+    store: Store,
     policy: Box<dyn Fn() -> Policy + Send + Sync>,
 }
 
@@ -80,7 +82,11 @@ impl NodeAuthorizer {
         stopping: &CancellationToken,
         policy: impl Fn() -> Policy + Send + Sync + 'static,
     ) -> Arc<NodeAuthorizer> {
-        Arc::new(NodeAuthorizer { graph: Informer::start(store, stopping), policy: Box::new(policy) })
+        Arc::new(NodeAuthorizer {
+            graph: Informer::start(store, stopping),
+            store: store.clone(),
+            policy: Box::new(policy),
+        })
     }
 
     fn is_on(&self, gate: Gate) -> bool {
@@ -140,7 +146,9 @@ impl NodeAuthorizer {
             "" => format!("{resource}{dot}{group}/{name}"),
             namespace => format!("{resource}{dot}{group}/{namespace}/{name}"),
         };
-        match self.graph.read().relates(node, &key) {
+        // Locked first, so that the view is at least as new.
+        let graph = self.graph.read();
+        match graph.relates(node, &key, &self.store.view()) {
             true => Ok(()),
             false => refuse(format!("no relationship found between node '{node}' and this object")),
         }

@@ -25,6 +25,21 @@ pub fn labels(json: &str) -> Result<Vec<(Cow<'_, str>, Cow<'_, str>)>> {
     Ok(labels)
 }
 
+/// Returns the string at a path of members, if there is one. Reads no further than its end.
+///
+/// # Errors
+/// The text up to there is not valid JSON.
+#[doc(hidden)]
+pub fn string_at<'t>(json: &'t str, path: &[&str]) -> Result<Option<Cow<'t, str>>> {
+    let mut parser = Parser::new(json, json.as_bytes());
+    for name in path {
+        if !enter(&mut parser, name)? {
+            return Ok(None);
+        }
+    }
+    (parser.peek() == b'"').then(|| parser.string()).transpose()
+}
+
 /// Empties `metadata.managedFields`, which often takes half of the time to decode an object.
 #[doc(hidden)]
 pub fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
@@ -120,6 +135,17 @@ mod tests {
             assert_eq!(found(none).unwrap(), "[]", "{none}");
         }
         assert_eq!([r#"{"metadata":{"labels":{"a":1}}}"#, r#"{"metadata":{"na"#].map(found), [None, None]);
+    }
+
+    #[test]
+    fn string_is_found_only_at_its_path() {
+        let found = |json| string_at(json, &["spec", "node"]).map(|found| found.map(Cow::into_owned)).ok();
+        let object = r#"{"metadata":{"spec":{"node":"a"}},"spec":{"selector":{"node":"b"},"node":"\u0063","#;
+        assert_eq!(found(object), Some(Some("c".to_owned())));
+        for none in ["{}", "", r#"{"node":"a","spec":{"selector":{"node":"b"}}}"#, r#"{"spec":{"node":1}}"#] {
+            assert_eq!(found(none), Some(None), "{none}");
+        }
+        assert_eq!(found(r#"{"metadata":{"na"#), None);
     }
 
     #[test]
