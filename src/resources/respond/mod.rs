@@ -31,6 +31,7 @@ pub use kontiki_limits::body::{Body, BoxError};
 pub use messages::in_messages;
 pub use represent::Representation;
 
+use crate::versions::Source;
 use crate::{Answer, Object, Request};
 use kontiki_audit::MAX_OBJECT_BYTES;
 use kontiki_base::request::negotiate::Offer;
@@ -47,6 +48,8 @@ pub use super::released::{answer, takes_long};
 const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 /// Minimum size in bytes of stored objects that are sent without a copy.
 const MIN_SHARED_BYTES: usize = 16 << 10;
+/// Minimum size in bytes of a written object whose encoding costs more than its cache entry.
+const MIN_CACHED_WRITE_BYTES: usize = 2 << 10;
 
 /// Builds the response to a resource request.
 pub fn encode(request: &Request, answer: Result<Answer<Kept>>, connection: &Arc<Connection>) -> Response<Body> {
@@ -105,6 +108,17 @@ fn sanitize_warnings(warnings: &[String]) -> Vec<Cow<'_, str>> {
         truncated.push(Cow::Owned(text));
     }
     truncated
+}
+
+/// Replaces an updated object with its record, so that the response and the watch events share one encoding.
+fn as_record(request: &Request, object: Object) -> Object {
+    let Object::Stored(Source::Written(written)) = &object else { return object };
+    if written.len() < MIN_CACHED_WRITE_BYTES || request.info.name.is_empty() {
+        return object;
+    }
+    let view = request.context.replica.store().view();
+    let record = request.key().ok().and_then(|key| view.kept(key.as_str()).map(Kept::open));
+    record.filter(|record| record.value == *written).map_or(object, |record| Object::Stored(Source::Record(record)))
 }
 
 /// Whether [`encode`] has to decode or compress a lot of data.
@@ -181,6 +195,7 @@ fn respond(request: &Request, answer: Answer<Kept>, connection: &Arc<Connection>
             Ok(shared(code, representation.content_type(), [source.stored(), Bytes::from_static(b"\n")]))
         }
         Answer::Object { code, object } => {
+            let object = if representation.media() == Media::Protobuf { as_record(request, object) } else { object };
             let bytes = representation.object(object)?;
             Ok(whole(code, representation.content_type(), bytes, gzip))
         }
