@@ -27,6 +27,8 @@ const NOTABLE_DIVISOR: f64 = 20.0;
 const BUDGET_BYTES_PER_ENTRY: u64 = 10_000;
 /// The most entries with any budget.
 const MAX_ENTRIES: usize = 10_000;
+/// [`Ledger::follow`] settles once the changes amount to 1/N of the remembered growth, or of the entries.
+const UNSETTLED_DIVISOR: usize = 16;
 const UNKNOWN_USER: &str = "";
 
 /// The resource, namespace and user behind the largest part of the recent growth.
@@ -84,10 +86,19 @@ pub(super) struct Ledger {
     groups: HashMap<String, Group>,
     /// Growth by user over all groups. Derived from `groups` in [`Ledger::settle`].
     users: HashMap<String, f64>,
-    /// `None` before the first [`Ledger::catch_up`].
+    /// `None` before the first [`Ledger::follow`].
     position: Option<Position>,
     /// The object budget in bytes.
     budget: u64,
+    unsettled: Unsettled,
+}
+
+/// The changes since the last [`Ledger::settle`].
+#[derive(Default)]
+struct Unsettled {
+    events: usize,
+    /// Growth and shrinkage both count.
+    bytes: f64,
 }
 
 fn group_of(key: &Key) -> &str {
@@ -143,8 +154,16 @@ impl<'a> TenantGrowth<'a> {
 }
 
 impl Ledger {
-    /// Reads the events since the last call.
+    /// Makes all answers reflect the store's current state.
     pub(super) fn catch_up(&mut self, store: &Store, budget: u64) {
+        self.follow(store, budget);
+        if self.unsettled.events > 0 {
+            self.settle();
+        }
+    }
+
+    /// Reads the events since the last call. Settling walks all entries, so that waits until enough has changed.
+    pub(super) fn follow(&mut self, store: &Store, budget: u64) {
         let view = store.view();
         let revision = view.revision();
         let bytes = unshared_bytes(&view);
@@ -170,7 +189,13 @@ impl Ledger {
 
         // Events are missing if they were compacted, or if the changes arrived in a snapshot.
         let unexplained_bytes = (explained_bytes - bytes as f64).abs();
-        if unexplained_bytes > self.remembered_bytes() { self.rebuild(&view) } else { self.settle() }
+        let has_changed_much = self.unsettled.events > self.max_entries() / UNSETTLED_DIVISOR
+            || self.unsettled.bytes > self.remembered_bytes() / UNSETTLED_DIVISOR as f64;
+        if unexplained_bytes > self.remembered_bytes() {
+            self.rebuild(&view);
+        } else if has_changed_much {
+            self.settle();
+        }
     }
 
     /// Starts over, attributing all objects to the unknown user.
@@ -194,6 +219,8 @@ impl Ledger {
         if bytes == 0.0 || shrinks_untracked_group || bookkeeping::has_table(key.table()) {
             return;
         }
+        self.unsettled.events += 1;
+        self.unsettled.bytes += bytes.abs();
         update_entry(&mut self.groups, group_of(key), |group| {
             group.bytes = (group.bytes + bytes).max(0.0);
             if bytes > 0.0 || group.users.contains_key(user) {
@@ -225,6 +252,7 @@ impl Ledger {
     /// Scales all growth down to the remembered amount, drops small entries, and rescales each group's users so that they add up
     /// to the group's growth.
     fn settle(&mut self) {
+        self.unsettled = Unsettled::default();
         let total: f64 = self.groups.values().map(|group| group.bytes).sum();
         let decay = (self.remembered_bytes() / total.max(1.0)).min(1.0);
         let cutoff_bytes = self.cutoff_bytes();

@@ -233,8 +233,7 @@ impl Quota {
     #[doc(hidden)]
     pub fn report(&self, view: &View) -> Report {
         let usage = self.usage(view);
-        let ledger = self.ledger();
-        let culprit = if usage.pressure() > Pressure::Low { ledger.culprit() } else { None };
+        let culprit = if usage.pressure() > Pressure::Low { self.ledger().culprit() } else { None };
         Report { usage, culprit }
     }
 
@@ -247,6 +246,7 @@ impl Quota {
     /// Updates the ledger and the metrics. Call it every second.
     #[doc(hidden)]
     pub fn publish(&self) -> Report {
+        self.ledger.lock().follow(self.replica.store(), self.limit().objects());
         let view = self.replica.store().view();
         let report = self.report(&view);
         METRICS.kept.set(view.kept_bytes() as i64);
