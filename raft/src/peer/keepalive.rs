@@ -100,6 +100,23 @@ impl Peers {
         round_trip.map_err(|error| format!("can't connect to {}: {error}", self.name_of(id)))
     }
 
+    /// [`Peers::skip`] as the last step of a keepalive.
+    pub(crate) async fn skip_in_keepalive(
+        &self,
+        id: NodeId,
+        vote: Vote,
+        point: LogId,
+        patience: Wait,
+    ) -> Result<Vote, PeerError> {
+        let peer = self.get(id).ok_or_else(|| PeerError::Unreachable("it is no longer known".into()))?;
+        let ask = || self.skip(id, vote, point, Lane::Control);
+        #[cfg(test)]
+        if Host::has_bug(Bug::SkipsOnSilentConnection) {
+            return ask().await;
+        }
+        self.time_answer(&peer, Lane::Control, patience, ask).await.map(|(answer, _)| answer)
+    }
+
     /// Sends a request, and returns the answer with its round trip. If the connection is replaced, the request is repeated.
     async fn time_answer<A, F: Future<Output = Result<A, PeerError>>>(
         &self,

@@ -109,6 +109,10 @@ pub(crate) enum Bug {
     AcceptsSlowUplink,
     /// A check doesn't contact a witness without the sleep option.
     LeavesAwakeWitnessToProbes,
+    /// A check passes over a witness whose connection has just closed.
+    ChecksOnlyConnectedWitness,
+    /// A keepalive's skip waits on a silent connection until it times out.
+    SkipsOnSilentConnection,
     /// Every check sends a burst that delays the probes of a witness that is awake.
     AlwaysSendsLongSpeedTest,
     /// A new replica that replays the log keeps the witness awake for good.

@@ -22,6 +22,8 @@ pub(super) struct SkipOracle {
     level: u32,
     /// The indexes of the requested skips.
     requested: BTreeSet<u64>,
+    /// The number of all requests.
+    pub(super) requests: u64,
     /// The number of requests that have moved a witness beyond the end of its log.
     pub(super) skips: u64,
 }
@@ -57,6 +59,7 @@ impl SkipOracle {
     }
 
     pub(super) fn check_request(&mut self, point: LogPosition) -> Result<(), String> {
+        self.requests += 1;
         self.requested.insert(point.index);
         self.check_point(point.index)
     }

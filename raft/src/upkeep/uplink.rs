@@ -25,7 +25,6 @@ use crate::model::identity::is_witness;
 use crate::model::link::{PROBE_INTERVAL, Wait};
 use crate::model::sleep::{Mode, SETTLE_TIME, WakeCause, WitnessReadiness};
 use crate::model::types::NodeId;
-use crate::peer::health::Lane;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
@@ -54,12 +53,17 @@ impl Uplink {
         tokio::join!(self.keep_sending_keepalives(), self.keep_rehearsing());
     }
 
-    /// The witness, if it is known to understand keepalives.
+    /// The witness, unless it is known to be too old for keepalives and checks.
     fn witness(&self) -> Option<NodeId> {
         let peers = &self.route.peers;
-        let witness = peers.ids().into_iter().find(|id| is_witness(*id))?;
-        let is_known = peers.local().sleep.sleeper() == Some(witness) || peers.has_connection(witness);
-        (is_known && !peers.predates_sleep(witness)).then_some(witness)
+        peers.ids().into_iter().find(|id| is_witness(*id) && !peers.predates_sleep(*id))
+    }
+
+    /// The witness, if it is known to understand keepalives.
+    fn known_witness(&self) -> Option<NodeId> {
+        let peers = &self.route.peers;
+        self.witness()
+            .filter(|witness| peers.local().sleep.sleeper() == Some(*witness) || peers.has_connection(*witness))
     }
 
     /// A new mode is reported at once, even if a keepalive with the old one is still unanswered.
@@ -79,7 +83,7 @@ impl Uplink {
     async fn keep_reporting(&self, mode: Mode) {
         let mut is_first = true;
         loop {
-            if let Some(witness) = self.witness()
+            if let Some(witness) = self.known_witness()
                 && (is_first || self.is_keepalive_due(witness, mode))
             {
                 self.keepalive(witness, Wait::IdleReplacement).await;
@@ -142,7 +146,7 @@ impl Uplink {
 
         let bulk_round_trip = peers.check_takes_entries(witness, patience).await?;
         if self.leads() && sleep_state.is_asleep() {
-            self.skip(witness).await?;
+            self.skip(witness, patience).await?;
         }
         // The shorter one counts, because the first may wake an idle modem, and either may lose a packet.
         Ok(bulk_round_trip.map(|bulk_round_trip| bulk_round_trip.min(control_round_trip)))
@@ -150,7 +154,7 @@ impl Uplink {
 
     /// On the leader, moves a sleeping witness's log forward, so that it rejects a replica whose disk was rolled back to
     /// before this point.
-    async fn skip(&self, witness: NodeId) -> Result<(), String> {
+    async fn skip(&self, witness: NodeId, patience: Wait) -> Result<(), String> {
         let Route { log, peers, .. } = &self.route;
         let local = peers.local();
         let vote = log.vote().filter(|vote| vote.committed && vote.leader_id.node_id == local.hello.node);
@@ -160,7 +164,7 @@ impl Uplink {
             return Ok(());
         };
         let name = peers.name_of(witness);
-        match peers.skip(witness, vote, point, Lane::Control).await {
+        match peers.skip_in_keepalive(witness, vote, point, patience).await {
             Ok(answer) if answer == vote => Ok(()),
             Ok(_) => {
                 // The witness would reject this leader's entries. Raft learns that from the next heartbeat.

@@ -177,11 +177,15 @@ impl Cluster {
         }
         self.run_for(500)?;
         self.nodes[first].wakes_at = 0;
-        if self.plan.site.sleep.is_some() {
-            self.run_for(Periods::of(&self.nodes[first].config.timing).boot_wait.as_millis() as u64)?;
-        }
+        self.run_for(self.boot_wait_millis(first))?;
         self.write(first, SMALL_BYTES, RECOVERY_MILLIS)?;
         self.expect_no_stale_read(first, revision, FAILOVER_MILLIS)
+    }
+
+    /// How long a box that has just booted waits for the other one before it relies on the witness.
+    fn boot_wait_millis(&self, at: usize) -> u64 {
+        let wait = Periods::of(&self.nodes[at].config.timing).boot_wait;
+        if self.plan.site.sleep.is_some() { wait.as_millis() as u64 } else { 0 }
     }
 
     /// A box returns with a disk image from before the last keepalive, while the other is down.
@@ -193,13 +197,16 @@ impl Cluster {
         self.until_healthy()?;
         self.until_keepalive()?;
         let revision = self.write(other, SMALL_BYTES, FAILOVER_MILLIS)?;
-        // A witness that is awake protects a write once it has arrived.
         self.run_for(500)?;
+        // A witness that is awake protects a write only once it has arrived, and other clients may still be writing.
+        let last_entry = |cluster: &Cluster, at| cluster.ask(at, |member| member.log().last());
+        let has_arrived = |cluster: &Cluster| last_entry(cluster, WITNESS) >= last_entry(cluster, cluster.leader());
+        self.until("the witness has all entries", |cluster| cluster.is_asleep() || has_arrived(cluster))?;
 
         kill(self, other);
         self.install(at, &image);
         self.switch_on(at);
-        self.expect_no_stale_read(at, revision, 4_000)?;
+        self.expect_no_stale_read(at, revision, self.boot_wait_millis(at) + 4_000)?;
         self.heal();
         self.write(at, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
     }

@@ -89,6 +89,10 @@ impl Uplink {
             return None;
         }
         let peers = &self.route.peers;
+        #[cfg(test)]
+        if Host::has_bug(Bug::ChecksOnlyConnectedWitness) && !peers.has_connection(witness) {
+            return None;
+        }
         let name = peers.name_of(witness);
         let is_link_faulty = peers.local().health.own_condition().links.contains_key(&witness);
         if is_link_faulty || self.route.problems().iter().any(|problem| problem.member == name) {

@@ -201,7 +201,7 @@ impl Cluster {
 
     /// The revision of a linearizable read, or `None` if none succeeds within `limit`.
     pub(super) fn read(&mut self, at: usize, limit: u64) -> Result<Option<Revision>, String> {
-        self.call(at, "a read", RECOVERY_MILLIS, move |replica| async move {
+        self.call(at, "a read", limit + RECOVERY_MILLIS, move |replica| async move {
             let deadline = Instant::now() + Duration::from_millis(limit);
             while Instant::now() < deadline {
                 match replica.read_barrier(deadline).await {

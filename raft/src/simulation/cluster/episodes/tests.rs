@@ -131,6 +131,36 @@ fn check_finds_a_new_fault_of_a_witness_that_never_sleeps() {
 }
 
 #[test]
+fn check_finds_a_witness_that_has_just_stopped() {
+    let episode: Episode = |cluster| {
+        cluster.begin_trouble(Trouble::WitnessDown);
+        cluster.run_for(300)?;
+        cluster.fail_box_if_check_passes(cluster.leader())
+    };
+    let error = play(Site::NAT, 0, Some(Bug::ChecksOnlyConnectedWitness), episode).expect_err("a planted bug");
+    assert!(error.contains("called ready"), "{error}");
+    check(play(Site::NAT, 0, None, episode));
+}
+
+#[test]
+fn keepalive_outlasts_a_mapping_that_is_lost_during_its_skip() {
+    let episode: Episode = |cluster| {
+        let leader = cluster.leader();
+        let requests = cluster.skip_oracle.requests;
+        cluster.until("a skip is sent", |cluster| cluster.skip_oracle.requests > requests)?;
+        cluster.network.drop_mappings(1.0);
+        cluster.until_keepalive()?;
+        match cluster.ask(leader, Replica::witness_readiness).and_then(|readiness| readiness.problem) {
+            Some(problem) if problem.contains("log position") => Err(problem),
+            _ => Ok(()),
+        }
+    };
+    let error = play(Site::SLEEP, 0, Some(Bug::SkipsOnSilentConnection), episode).expect_err("a planted bug");
+    assert!(error.contains("log position"), "{error}");
+    check(play(Site::SLEEP, 0, None, episode));
+}
+
+#[test]
 fn repeated_checks_pass_on_a_sound_mobile_link() {
     let episode: Episode = |cluster| {
         for number in 0..20 {
