@@ -138,8 +138,9 @@ impl Proposer {
         trace: Option<Trace>,
     ) -> Result<Outcome> {
         let deferrable = self.deferrals.classify(owner, &origin.user, &transaction);
-        let delay =
-            deferrable.as_ref().map_or(Duration::ZERO, |write| self.deferrals.delay(write, || self.replica.slack()));
+        let delay = deferrable.as_ref().map_or(Duration::ZERO, |write| {
+            self.deferrals.delay(write, self.replica.store().applied_revision(), || self.replica.slack())
+        });
         let outcome = self.submit(owner, origin, transaction, delay, deadline, trace).await;
         if let Some(write) = deferrable {
             self.deferrals.finish(write);

@@ -32,6 +32,8 @@ const MAX_SHARED_BYTES: usize = 256 << 10;
 const MAX_HELD: usize = 32;
 /// After this time without a write, a batch is held for all of its delay.
 const QUIET: Duration = Duration::from_secs(2);
+/// A delay up to this length is always used in full. It is too short to bring clients into step.
+const SHORT_DELAY: Duration = Duration::from_millis(15);
 
 /// The batches that the leader holds back. Clones share them.
 #[derive(Clone)]
@@ -159,7 +161,8 @@ impl State {
 /// This brings clients into step that pause for the same time after each write. Of two such clients, the one after the longer
 /// gap waits longer, and so approaches the other, until both share each sync. With equal waits they would never meet.
 fn hold_time(delay: Duration, idle: Duration) -> Duration {
-    delay.mul_f64((1.0 + 2.0 * idle.min(QUIET).div_duration_f64(QUIET)) / 3.0)
+    let share = (1.0 + 2.0 * idle.min(QUIET).div_duration_f64(QUIET)) / 3.0;
+    delay.mul_f64(share).max(delay.min(SHORT_DELAY))
 }
 
 /// Appends the batches as one entry, and gives each its part of the answer.
@@ -283,6 +286,12 @@ mod tests {
             join_all([&[1], &[2], &[3], &[4]].map(|one| leader.propose(one, Duration::ZERO))).await;
             assert_eq!(*leader.entries.lock(), [vec![1], vec![2, 3], vec![4]], "{limits:?}");
         }
+    }
+
+    #[test]
+    fn short_delay_is_neither_cut_nor_exceeded() {
+        let delay = Duration::from_millis(12);
+        assert_eq!([Duration::ZERO, QUIET].map(|idle| hold_time(delay, idle)), [delay; 2]);
     }
 
     #[tokio::test(start_paused = true)]

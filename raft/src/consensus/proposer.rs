@@ -26,8 +26,8 @@ use crate::runtime::metrics::Metrics;
 /// The number of batches in flight. The second one is encoded and sent during the first one's sync.
 const MAX_BATCHES_IN_FLIGHT: usize = 2;
 /// The number of additional batches in flight that the leader may hold back. The next batch is sent without a delay,
-/// which releases them.
-const MAX_DEFERRED_BATCHES: usize = 4;
+/// which releases them. The leader has room for those of three replicas.
+const MAX_DEFERRED_BATCHES: usize = 10;
 
 /// Why a proposal has no outcome. Only with `Unknown`, the proposal may have been applied, or may still be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -252,8 +252,7 @@ impl Shared {
         if commands.is_empty() {
             return None;
         }
-        // A busy replica shares its syncs without a delay.
-        let may_wait = urgent == 0 && queue.deferred < MAX_DEFERRED_BATCHES && queue.waiting.is_empty();
+        let may_wait = queue.deferred < MAX_DEFERRED_BATCHES && queue.waiting.is_empty();
         let delay = commands.iter().map(|waiting| waiting.delay).min().filter(|_| may_wait).unwrap_or_default();
         queue.deferred += usize::from(!delay.is_zero());
         let client = queue.client;

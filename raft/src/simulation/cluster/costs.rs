@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use kontiki_storage::Outcome;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::failover::{check, play, put};
@@ -62,22 +63,45 @@ fn write_to_a_follower_takes_ten_messages() {
     check(play(calm, None, |cluster| cluster.expect_costs((cluster.leader() + 1) % 3, (10, 3))));
 }
 
+fn write(cluster: &Cluster, at: usize, delay: Duration) -> JoinHandle<Outcome> {
+    let (replica, runtime) = cluster.running.lock()[at].clone().expect("a running replica");
+    runtime.spawn(async move {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        replica.propose_deferred(put(), None, delay, deadline, None).await.expect("no write fails")
+    })
+}
+
+/// The leader's revision and the index of its last log entry.
+fn position(cluster: &Cluster) -> (u64, u64) {
+    let status = cluster.nodes[cluster.leader()].replica().expect("a running replica").status();
+    (status.revision, status.last_log_index)
+}
+
+#[test]
+fn busy_replica_keeps_deferring() {
+    const DEFERRED: u64 = 8;
+    let plan = || Plan { limits: Limits { batch: 64, ..calm().limits }, ..calm() };
+    check(play(plan, None, |cluster| {
+        let leader = cluster.leader();
+        let (revision, index) = position(cluster);
+        write(cluster, leader, Duration::ZERO);
+        for _ in 0..DEFERRED {
+            write(cluster, leader, Duration::from_secs(5));
+        }
+        cluster.run_for(1_000)?;
+        assert_eq!(position(cluster), (revision + 1, index + 1), "only the urgent write is in the log");
+        write(cluster, leader, Duration::ZERO);
+        cluster.run_for(100)?;
+        assert_eq!(position(cluster), (revision + DEFERRED + 2, index + 2));
+        Ok(())
+    }));
+}
+
 #[test]
 fn deferred_writes_of_all_replicas_share_the_entry_of_the_next_write() {
     let plan = || Plan { limits: Limits { batch: 4, ..calm().limits }, ..calm() };
     check(play(plan, None, |cluster| {
-        let write = |cluster: &Cluster, at: usize, delay| {
-            let (replica, runtime) = cluster.running.lock()[at].clone().expect("a running replica");
-            runtime.spawn(async move {
-                let deadline = Instant::now() + Duration::from_secs(60);
-                replica.propose_deferred(put(), None, delay, deadline, None).await.expect("no write fails")
-            })
-        };
         let leader = cluster.leader();
-        let position = |cluster: &Cluster| {
-            let status = cluster.nodes[leader].replica().expect("a running replica").status();
-            (status.revision, status.last_log_index)
-        };
         let (revision, index) = position(cluster);
         let mut writes: Vec<_> = (0..3).map(|at| write(cluster, at, Duration::from_secs(5))).collect();
         cluster.run_for(1_000)?;
@@ -85,7 +109,7 @@ fn deferred_writes_of_all_replicas_share_the_entry_of_the_next_write() {
         writes.push(write(cluster, (leader + 1) % 3, Duration::ZERO));
         cluster.run_for(100)?;
         assert_eq!(position(cluster), (revision + 4, index + 1));
-        let outcome = |write: tokio::task::JoinHandle<_>| write.now_or_never().expect("an answer").expect("no panic");
+        let outcome = |write: JoinHandle<_>| write.now_or_never().expect("an answer").expect("no panic");
         let outcomes: Vec<_> = writes.into_iter().map(outcome).collect();
         assert!((1..=3).all(|n| outcomes.contains(&Outcome::Committed { revision: revision + n })), "{outcomes:?}");
         assert_eq!(outcomes[3], Outcome::Committed { revision: revision + 4 });
