@@ -546,8 +546,11 @@ pub(super) fn explicit_flags(matches: &ArgMatches) -> BTreeSet<String> {
 
 pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
     let is_small = flags.memory_limit.is_some_and(|limit| limit.0 < kontiki_limits::allocator::SMALL_BYTES);
-    if (flags.witness || is_small) && flags.config_is_repeatable() {
-        kontiki_limits::allocator::save_memory();
+    if flags.config_is_repeatable() {
+        if flags.witness || is_small {
+            kontiki_limits::allocator::save_memory();
+        }
+        kontiki_limits::allocator::return_write_buffers();
     }
 
     let is_repeatable = flags.is_repeatable();

@@ -1,4 +1,4 @@
-//! Settings of the allocators for a process with little memory.
+//! Settings that make the allocators return memory.
 //!
 //! By default, jemalloc keeps freed pages for 10 s, in four arenas for each core. RocksDB uses glibc's allocator, which keeps
 //! them in eight. That saves system calls and waiting, but after a burst much of the memory is not in use. Both read
@@ -15,13 +15,16 @@ use crate::cgroup::memory_limit;
 pub const SMALL_BYTES: u64 = 512 << 20;
 
 const JEMALLOC_VARIABLE: &str = "_RJEM_MALLOC_CONF";
+/// The size from which glibc maps each block separately. Unless this is set, glibc raises it when a large block is freed.
+const MMAP_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
+/// Above RocksDB's file blocks, and below the blocks of its write buffers.
+const ORDINARY_MMAP_THRESHOLD: &str = "262144";
 /// Environment variables and their values. Those that begin with `MALLOC_` are glibc's.
-const SETTINGS: [(&str, &str); 4] = [
+const SMALL_SETTINGS: [(&str, &str); 4] = [
     // If pages were returned at once, their faults would nearly double the CPU time of a write.
     (JEMALLOC_VARIABLE, "narenas:4,dirty_decay_ms:500,thp:never"),
     ("MALLOC_ARENA_MAX", "2"),
-    // With these set, glibc no longer raises them when a large block is freed.
-    ("MALLOC_MMAP_THRESHOLD_", "65536"),
+    (MMAP_VARIABLE, "65536"),
     ("MALLOC_TRIM_THRESHOLD_", "131072"),
 ];
 
@@ -35,15 +38,26 @@ pub fn tune() {
 /// Re-executes this binary with the memory-saving settings, so call it before any side effect. Variables that are already
 /// set keep their values. Returns only if jemalloc is already configured or the restart fails.
 pub fn save_memory() {
-    // The variable is set after the restart, so this also prevents a loop.
-    if env::var_os(JEMALLOC_VARIABLE).is_some() {
+    restart_with(&SMALL_SETTINGS);
+}
+
+/// Like [`save_memory`], but only makes glibc return RocksDB's write buffers after each flush.
+#[doc(hidden)]
+pub fn return_write_buffers() {
+    restart_with(&[(MMAP_VARIABLE, ORDINARY_MMAP_THRESHOLD)]);
+}
+
+/// Does nothing if the first variable is set, as it is after the restart.
+fn restart_with(settings: &[(&str, &str)]) {
+    let is_unset = |(variable, _): &(&str, &str)| env::var_os(variable).is_none();
+    if !settings.first().is_some_and(is_unset) {
         return;
     }
 
     let mut arguments = env::args_os();
     let Ok(program) = env::current_exe() else { return };
     let Some(argv0) = arguments.next() else { return };
-    let settings = SETTINGS.into_iter().filter(|(variable, _)| env::var_os(variable).is_none());
-    let error = Command::new(program).arg0(argv0).args(arguments).envs(settings).exec();
-    eprintln!("warning: can't restart with low-memory allocator settings: {error}");
+    let error =
+        Command::new(program).arg0(argv0).args(arguments).envs(settings.iter().copied().filter(is_unset)).exec();
+    eprintln!("warning: can't restart with allocator settings that save memory: {error}");
 }

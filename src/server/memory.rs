@@ -49,7 +49,7 @@ pub fn breakdown(server: &Server) -> Breakdown {
 
     breakdown.assign(Part::Caches, kontiki_api::cache::total_bytes());
     context.quota.assign_records(&view, &mut breakdown);
-    breakdown.assign(Part::WatchHistory, view.size().history_bytes + store.reserve_bytes());
+    breakdown.assign(Part::WatchHistory, store.history_memory_bytes());
     breakdown.assign_clients(context.watches.count());
     for database in [store.stats().database, context.replica.log_stats()] {
         breakdown.assign(Part::Database, database.memtable_bytes + database.block_cache_bytes);

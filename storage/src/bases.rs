@@ -82,6 +82,15 @@ impl Bases {
         self.all.get(&id(base)).is_some_and(|(_, users)| *users > 1)
     }
 
+    /// The memory that a superseded version keeps in use: its delta, and its base if no later version or current record needs it.
+    pub(crate) fn superseded_bytes(&self, previous: &Kept, successor: Option<&Kept>) -> u64 {
+        let (base, delta_bytes) = previous.base();
+        let is_inherited = successor.is_some_and(|successor| Arc::ptr_eq(successor.base().0, base));
+        let is_needed = is_inherited || (base.value.len() >= MIN_VALUE_BYTES && self.all.contains_key(&id(base)));
+        let base_bytes = if is_needed { 0 } else { base.value.len() };
+        (size_of::<Record>() + delta_bytes + base_bytes) as u64
+    }
+
     /// Updates the reference counts and the size when a record is created, replaced or deleted.
     pub(crate) fn replace(&mut self, old: Option<&Kept>, new: Option<&Kept>) {
         // The key and the delta. `base()` returns the base record and the delta's size.

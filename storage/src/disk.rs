@@ -453,7 +453,8 @@ impl Disk {
             let previous = previous.map(|previous| state.keep(previous, record.as_ref()));
             let key =
                 record.as_ref().or(previous.as_ref()).map_or_else(|| stored.key.into(), |kept| kept.key().clone());
-            let event = KeptEvent::new(revision, key, record, previous, None);
+            let superseded_bytes = state.superseded_bytes(previous.as_ref(), record.as_ref());
+            let event = KeptEvent::new(revision, key, record, previous, None, superseded_bytes);
             if event.revision > state.revision || event.revision <= state.compacted {
                 return Err("its revision is not retained".into());
             }

@@ -57,6 +57,8 @@ pub struct KeptEvent {
     pub record: Option<Kept>,
     pub previous: Option<Kept>,
     pub origin: Option<Arc<Origin>>,
+    /// The memory that only the history needs for `previous`. It differs between replicas.
+    superseded_bytes: u64,
     derived: Derived,
     opened: Mutex<Weak<Event>>,
 }
@@ -68,6 +70,7 @@ impl KeptEvent {
         record: Option<Kept>,
         previous: Option<Kept>,
         origin: Option<Arc<Origin>>,
+        superseded_bytes: u64,
     ) -> Arc<KeptEvent> {
         Arc::new(KeptEvent {
             revision,
@@ -75,6 +78,7 @@ impl KeptEvent {
             record,
             previous,
             origin,
+            superseded_bytes,
             derived: Derived::default(),
             opened: Mutex::default(),
         })
@@ -100,6 +104,11 @@ impl KeptEvent {
     /// The size of the decompressed event, with the old and the new value.
     pub(crate) fn opened_weight(&self) -> u64 {
         self.weight() + self.record.as_ref().map_or(0, Kept::weight)
+    }
+
+    /// The memory that this replica frees when it drops the event.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        EVENT_BYTES + self.superseded_bytes
     }
 
     /// The size that counts for the history's bound. It must be the same on all replicas and after a restart.

@@ -69,6 +69,8 @@ pub(crate) struct State {
     /// The events of all tables.
     pub(crate) history: Arc<EventLog>,
     pub(crate) history_bytes: u64,
+    /// The memory of the events in the tables' histories, including the reserve. It differs between replicas.
+    pub(crate) history_memory_bytes: u64,
     /// The size of the compacted events that each table's history still has. It differs between replicas.
     pub(crate) reserve: OrdMap<Key, u64>,
     /// The keys that expire, ordered by their expiration time in Unix seconds.
@@ -269,7 +271,8 @@ impl State {
         };
         let key = record.as_ref().or(previous.as_ref()).map_or(key, Kept::key).clone();
         self.set_record(key.clone(), record.clone());
-        let event = KeptEvent::new(self.revision, key, record, previous, changes.origin.clone());
+        let superseded_bytes = self.superseded_bytes(previous.as_ref(), record.as_ref());
+        let event = KeptEvent::new(self.revision, key, record, previous, changes.origin.clone(), superseded_bytes);
         self.append_event(event.clone());
         changes.events.push(event);
     }
@@ -279,6 +282,13 @@ impl State {
         let name = record.key.table();
         let table = self.tables.get(name).filter(|_| !is_confidential(name, &self.encryption));
         table.and_then(|table| table.bases.pack(&record, adjacent_version)).unwrap_or_else(|| Arc::new(record).into())
+    }
+
+    /// See [`Bases::superseded_bytes`]. Call it once `previous` is no longer a current record.
+    pub(crate) fn superseded_bytes(&self, previous: Option<&Kept>, successor: Option<&Kept>) -> u64 {
+        let Some(previous) = previous else { return 0 };
+        let table = self.tables.get(previous.key().table());
+        table.map_or(previous.weight(), |table| table.bases.superseded_bytes(previous, successor))
     }
 
     /// Inserts or removes a record and updates everything derived from the records.
@@ -313,6 +323,7 @@ impl State {
     /// Appends an event to the history of its table and of the whole state.
     pub(crate) fn append_event(&mut self, event: Arc<KeptEvent>) {
         self.history_bytes += event.weight();
+        self.history_memory_bytes += event.memory_bytes();
         let table = self.table_mut(event.key.table());
         Arc::make_mut(&mut table.history).events.push_back(event.clone());
         Arc::make_mut(&mut self.history).events.push_back(event);

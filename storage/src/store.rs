@@ -330,6 +330,12 @@ impl Store {
         self.0.state.load().reserve.values().sum()
     }
 
+    /// The memory that the event history and its reserve take on this replica, after delta compression.
+    #[doc(hidden)]
+    pub fn history_memory_bytes(&self) -> u64 {
+        self.0.state.load().history_memory_bytes
+    }
+
     /// The revision after which this replica has all events of a table.
     #[doc(hidden)]
     pub fn compacted_revision_of(&self, table: &str) -> Revision {

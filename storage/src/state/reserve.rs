@@ -54,6 +54,7 @@ impl State {
                 break;
             }
             freed += event.weight();
+            self.history_memory_bytes -= event.memory_bytes();
             trimmed = Some(event.revision);
         }
         let Some(trimmed) = trimmed else { return 0 };

@@ -83,6 +83,8 @@ proptest! {
             let held: u64 = state.tables.values().flat_map(|table| &table.history.events).map(|event| event.weight()).sum();
             prop_assert_eq!(held, state.history_bytes + store.reserve_bytes());
             prop_assert!(store.reserve_bytes() <= bytes);
+            let memory: u64 = state.tables.values().flat_map(|table| &table.history.events).map(|event| event.memory_bytes()).sum();
+            prop_assert_eq!(memory, store.history_memory_bytes());
 
             for (&revision, expected) in &views {
                 for table in TABLES {
