@@ -873,7 +873,8 @@ fn sst_options(cache: Option<&Cache>) -> rocksdb::Options {
         Some(cache) => table.set_block_cache(cache),
         None => table.disable_cache(),
     }
-    table.set_block_size(16 << 10);
+    // Each block is compressed separately, so it should hold many versions of similar objects. Rows are only ever read in order.
+    table.set_block_size(128 << 10);
     table.set_format_version(5);
     let mut options = rocksdb::Options::default();
     options.set_block_based_table_factory(&table);
