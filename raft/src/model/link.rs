@@ -18,7 +18,7 @@
 //! | `Condition` | the peer's next report | 3 s + slack | its last report is ignored |
 //! | `Query` | an answer that an operator waits for | 0.8 s + slack, which a silent peer doesn't get | the peer is left out |
 //! | `Heartbeat` | the answer to a heartbeat | 1 s + slack | the next one is sent |
-//! | `Replication` | the answer to a skip, or the start of a stream of appends | 10 s + slack | replication starts over |
+//! | `Replication` | the answer to a skip, the start of a stream of appends, or any data in a repair | 10 s + slack | replication starts over, or another connection is tried |
 //! | `Request` | any other answer | 4 s + slack | the request fails, and its sender may repeat it |
 //! | `Callback` | the witness's test of its own connection | 3 s + slack | the rehearsal fails |
 //! | `CatchUp` | a woken witness's acknowledgment | 2 s + 2 × slack | the rehearsal fails |

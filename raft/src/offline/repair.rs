@@ -15,8 +15,10 @@ use tokio::time::{Instant, sleep};
 use crate::log::{Log, MEMBERS};
 use crate::model::config::StartError;
 use crate::model::format::decode_membership;
-use crate::model::types::{LogId, StoredMembership, Vote};
+use crate::model::link::Wait;
+use crate::model::types::{LogId, NodeId, StoredMembership, Vote};
 use crate::peer::Peers;
+use crate::peer::health::Lane;
 use crate::peer::receive::{Failure, receive};
 use crate::runtime::host;
 #[cfg(test)]
@@ -68,9 +70,9 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
     loop {
         let mut errors = Vec::new();
         for id in peers.replicas() {
-            let error = match peers.fetch_state(id, &staged.basis(), purged).await {
+            let error = match unless_dead(peers, id, peers.fetch_state(id, &staged.basis(), purged)).await {
                 Err(error) => error.to_string(),
-                Ok(mut frames) => match receive(staged, &mut frames, || true).await {
+                Ok(mut frames) => match unless_dead(peers, id, receive(staged, &mut frames, || true)).await {
                     Ok(ready) if ready.position().index >= purged => {
                         // Meet again, because the terms from an earlier meeting may end before this state.
                         peers.meet(id, true).await;
@@ -111,6 +113,11 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Awaits a step of a transfer, which fails if its connection is replaced. No probes do that during a repair.
+async fn unless_dead<T>(peers: &Peers, id: NodeId, step: impl Future<Output = T>) -> T {
+    peers.replacing_if_silent(id, Lane::Bulk, Wait::Replication, step).await
 }
 
 /// Makes the log continue after the state. After a repair, the log may end before the state, or have other entries in

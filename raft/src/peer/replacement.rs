@@ -1,6 +1,6 @@
 //! Replaces connections that have fallen silent, as when a NAT or a firewall drops its state without telling either end.
 //!
-//! There is one rule, for both lanes, for probes and for keepalives: while an answer is due and the connection makes no
+//! There is one rule, for both lanes, for probes, keepalives and repairs: while an answer is due and the connection makes no
 //! progress, another one is opened. The old connection is closed only if the new one works, and the old one has still made
 //! no progress. So a connection isn't closed for being slow, nor when a firewall rejects only new ones.
 
@@ -30,7 +30,7 @@ struct Progress {
 impl Peers {
     /// Awaits an answer, and replaces the lane's connection whenever that makes no progress for `patience`. A replacement
     /// fails the requests in flight, so `answer` must repeat its own.
-    pub(super) async fn replacing_if_silent<T>(
+    pub(crate) async fn replacing_if_silent<T>(
         &self,
         id: NodeId,
         lane: Lane,
