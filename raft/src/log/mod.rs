@@ -427,6 +427,20 @@ impl Log {
         if is_cached || start >= end { read() } else { host::in_place(read) }
     }
 
+    /// Fails if another entry has taken the place of a committed one. Raft remembers a commit index from an earlier leader,
+    /// even one beyond this log, and would apply whatever arrives there.
+    fn check_committed(&self, committed: LogId) -> io::Result<()> {
+        let Some(last) = self.last().filter(|last| last.leader_id != committed.leader_id) else { return Ok(()) };
+        let index = committed.index.min(last.index);
+        match self.read(index, index + 1, 0)?.first().map(|entry| entry.log_id) {
+            Some(found) if found != committed => Err(io::Error::other(format!(
+                "the cluster had committed entry {committed}, but its log now has {found}: a quorum of the members has \
+                 lost acknowledged writes, for example because their disks were rolled back"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// One attempt of [`Log::read`]. Returns `None` if entries were truncated or purged meanwhile, because those from
     /// the disk and those from the cache may then not fit together.
     fn try_read(&self, start: u64, end: u64, limit: usize) -> io::Result<Option<Vec<Entry>>> {
@@ -625,6 +639,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     /// Written together with the next entries. After a restart, it saves waiting for the leader before these are
     /// applied.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        committed.map_or(Ok(()), |committed| self.check_committed(committed))?;
         self.0.writer.set_committed(committed);
         Ok(())
     }
@@ -787,6 +802,22 @@ mod tests {
         let backlog: Vec<_> = log.entries_stream(1..count - 1).await.try_collect().await.unwrap();
         assert!(backlog.iter().map(|entry| entry.log_id).eq((1..count - 1).map(id)));
         assert!(backlog.iter().all(|entry| matches!(entry.payload, Payload::Blank)));
+    }
+
+    #[tokio::test]
+    async fn commit_index_of_a_lost_history_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = Log::open(dir.path(), READ_ONLY_MEMORY, Encryption::default(), Metrics::new().unwrap()).unwrap();
+        let id = |(term, index)| LogId { leader_id: LeaderId { term, node_id: 7 }, index };
+        let entries = [(1, 0), (1, 1), (2, 2), (2, 3)].map(id);
+        log.append(entries.map(|id| Entry::new(id, Payload::Blank)), IOFlushed::noop()).await.unwrap();
+        for lost in [(1, 2), (1, 3), (1, 9)] {
+            let error = log.save_committed(Some(id(lost))).await.unwrap_err();
+            assert!(error.to_string().contains("rolled back"), "{error}");
+        }
+        for committed in entries {
+            log.save_committed(Some(committed)).await.unwrap();
+        }
     }
 
     #[tokio::test]

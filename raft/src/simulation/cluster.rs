@@ -519,7 +519,9 @@ impl Cluster {
             if self.mishaps.is_some() && replica.is_excluded() {
                 return self.has_stopped(at, reason);
             }
-            if !node.host.disk.fails.load(Ordering::Relaxed) {
+            let have_disks_forgotten = self.mishaps.as_ref().is_some_and(|mishaps| mishaps.agreement.is_suspended());
+            let has_noticed_loss = have_disks_forgotten && reason.contains("has lost acknowledged writes");
+            if !has_noticed_loss && !node.host.disk.fails.load(Ordering::Relaxed) {
                 return Err(format!("replica {at} has stopped: {reason}"));
             }
             self.crash(at, self.network.now());
