@@ -29,6 +29,8 @@ use crate::runtime::watch;
 
 /// How long to wait before the same leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The cause of the problem that [`Route::slow_link`] reports.
+pub(crate) const SLOW_LINK: &str = "slow_link";
 
 /// The result of all attempts to propose a batch.
 pub(crate) struct Delivery {
@@ -87,7 +89,7 @@ impl Route {
         let member = self.peers.name_of(witness);
         let text =
             format!("the link from {} to {member} is too slow: a round trip takes {seconds:.2} s", local.hello.name);
-        Some(Problem { member, cause: "slow_link", text, is_of_disk: false })
+        Some(Problem { member, cause: SLOW_LINK, text, is_of_disk: false })
     }
 
     /// Proposes the batch until a leader answers or the time is over. The first attempt may be held for `delay`.

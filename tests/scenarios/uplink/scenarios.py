@@ -296,7 +296,8 @@ def verdicts(shop: Shop) -> None:
 
     def assert_unsafe() -> None:
         leader = shop.leader()
-        assert "tolerates no further failure" in shop.try_admin(leader, "status --check").stderr
+        check = shop.try_admin(leader, "status --check")
+        assert "tolerates no further failure" in check.stderr, f"{shop.link.quality}: {check.stdout}{check.stderr}"
         assert f"not safe to stop {leader} (quorum" in shop.try_admin(leader, f"ok-to-stop {leader}").stderr
         assert shop.status(leader)["survives"]["machineLoss"]["answer"] == "no"
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::Uplink;
+use crate::consensus::route::SLOW_LINK;
+use crate::model::health::Problem;
 use crate::model::link::Wait;
 use crate::model::sleep::{BOOT_CHECK_LEVEL, WitnessReadiness};
 use crate::model::types::NodeId;
@@ -95,7 +97,9 @@ impl Uplink {
         }
         let name = peers.name_of(witness);
         let is_link_faulty = peers.local().health.own_condition().links.contains_key(&witness);
-        if is_link_faulty || self.route.problems().iter().any(|problem| problem.member == name) {
+        // A slow round trip comes and goes with the link's queue, so it may be gone by the time of the answer.
+        let is_lasting = |problem: &Problem| problem.member == name && problem.cause != SLOW_LINK;
+        if is_link_faulty || self.route.problems().iter().any(is_lasting) {
             return None;
         }
         self.share_contact(witness, peers.check_uplink(witness)).await

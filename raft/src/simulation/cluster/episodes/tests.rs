@@ -131,6 +131,20 @@ fn check_finds_a_new_fault_of_a_witness_that_never_sleeps() {
 }
 
 #[test]
+fn check_tests_a_link_that_is_slow_at_the_moment() {
+    check(play(distant(Site::NAT), 0, None, |cluster| {
+        let leader = cluster.leader();
+        cluster.begin(u64::MAX, Fault::Throttle(32));
+        cluster.until("the link is slow", |cluster| cluster.problems(leader) == [("n3".into(), "slow_link")])?;
+        let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
+        let readiness = cluster.call(leader, "the check", RECOVERY_MILLIS, contact)?;
+        let own = &cluster.nodes[leader].config.name;
+        let has_failed = readiness.iter().any(|(name, readiness)| name == own && readiness.problem.is_some());
+        if has_failed { Ok(()) } else { Err(format!("the leader hasn't tested its link: {readiness:?}")) }
+    }));
+}
+
+#[test]
 fn check_finds_a_witness_that_has_just_stopped() {
     let episode: Episode = |cluster| {
         cluster.begin_trouble(Trouble::WitnessDown);
