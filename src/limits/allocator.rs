@@ -17,6 +17,8 @@ pub const SMALL_BYTES: u64 = 512 << 20;
 const JEMALLOC_VARIABLE: &str = "_RJEM_MALLOC_CONF";
 /// The size from which glibc maps each block separately. Unless this is set, glibc raises it when a large block is freed.
 const MMAP_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
+/// Prevents a loop. glibc removes its own variables from the environment of a binary that has file capabilities.
+const RESTARTED_VARIABLE: &str = "_KONTIKI_RESTARTED";
 /// Above RocksDB's file blocks, and below the blocks of its write buffers.
 const ORDINARY_MMAP_THRESHOLD: &str = "262144";
 /// Environment variables and their values. Those that begin with `MALLOC_` are glibc's.
@@ -44,7 +46,9 @@ pub fn save_memory() {
 /// Like [`save_memory`], but only makes glibc return RocksDB's write buffers after each flush.
 #[doc(hidden)]
 pub fn return_write_buffers() {
-    restart_with(&[(MMAP_VARIABLE, ORDINARY_MMAP_THRESHOLD)]);
+    if env::var_os(MMAP_VARIABLE).is_none() {
+        restart_with(&[(RESTARTED_VARIABLE, "1"), (MMAP_VARIABLE, ORDINARY_MMAP_THRESHOLD)]);
+    }
 }
 
 /// Does nothing if the first variable is set, as it is after the restart.
