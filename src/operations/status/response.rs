@@ -13,6 +13,7 @@ use kontiki_base::request::Query;
 use kontiki_raft::{MemberInfo, NodeId, Replica, ReplicaStatus, Role, Unreachable};
 use kontiki_verdict::STOP;
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
 
 use super::off_site::OffSite;
 use super::reports::Freshness;
@@ -75,6 +76,7 @@ async fn notes(server: &Arc<Server>, user: &User) -> Option<Vec<Note>> {
 /// A sleeping witness takes part only with `contact_witness`, which also tests the links to any witness.
 pub(super) async fn control_plane(server: &Arc<Server>, run_checks: bool, contact_witness: bool) -> Value {
     let replica = &server.context.replica;
+    let deadline = Instant::now() + witness::TOTAL_TIMEOUT;
     // This comes first, so that the other checks neither crowd it off a narrow link, nor wait for a dead link again.
     let readiness = witness::evidence_in_time(replica.name(), replica.cluster_witness_readiness(contact_witness)).await;
     let is_witness_ready = !readiness.is_empty() && readiness.iter().all(|(_, readiness)| readiness.problem.is_none());
@@ -85,11 +87,12 @@ pub(super) async fn control_plane(server: &Arc<Server>, run_checks: bool, contac
     let own_checks = server.status.reports.fetch(replica, run_checks.then(|| replica.id()).into_iter(), freshness);
     let checklist = async { if run_checks { Some(crate::keys::checklist::open_items(server).await) } else { None } };
     let (members, written_per_day, (), checklist) = tokio::join!(
-        query_members(server, run_checks.then_some(freshness), skips_witness),
-        replica.cluster_wear(),
+        query_members(server, run_checks.then_some(freshness), skips_witness, deadline),
+        timeout_at(deadline, replica.cluster_wear()),
         own_checks,
         checklist
     );
+    let written_per_day = written_per_day.unwrap_or_default();
 
     let unreachable: Vec<&str> =
         members.iter().filter_map(|member| Some(member.as_ref().err()?.name.as_str())).collect();
@@ -123,11 +126,16 @@ pub(super) async fn control_plane(server: &Arc<Server>, run_checks: bool, contac
 }
 
 /// Gets the Raft status of all members. With `checks`, also refreshes the reports of the other members, except for the
-/// witness's if `skips_witness` is set.
-async fn query_members(server: &Server, checks: Option<Freshness>, skips_witness: bool) -> Vec<MemberStatus> {
+/// witness's if `skips_witness` is set. Its report isn't awaited beyond `deadline`.
+async fn query_members(
+    server: &Server,
+    checks: Option<Freshness>,
+    skips_witness: bool,
+    deadline: Instant,
+) -> Vec<MemberStatus> {
     let replica = &server.context.replica;
     let members = match witness::member(replica) {
-        None => replica.cluster_status().await,
+        None => witness::cluster_status_until(replica, deadline).await,
         Some(witness) => {
             let may_reuse = replica.is_witness_asleep() && !matches!(checks, Some(Freshness::NowWithWitness));
             let (replicas, witness) =
@@ -140,8 +148,12 @@ async fn query_members(server: &Server, checks: Option<Freshness>, skips_witness
         let reachable = || members.iter().flatten();
         let reports = &server.status.reports;
         reports.retain(|id| reachable().any(|member| member.id == id));
-        let wanted = reachable().filter(|member| member.id != replica.id() && !(skips_witness && member.is_witness()));
-        reports.fetch(replica, wanted.map(|member| member.id), freshness).await;
+        let replicas = reachable().filter(|member| member.id != replica.id() && !member.is_witness());
+        let witness = reachable().filter(|member| member.is_witness() && !skips_witness);
+        let ((), _) = tokio::join!(
+            reports.fetch(replica, replicas.map(|member| member.id), freshness),
+            timeout_at(deadline, reports.fetch(replica, witness.map(|member| member.id), freshness))
+        );
     }
     members
 }

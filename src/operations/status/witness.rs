@@ -9,7 +9,7 @@ use kontiki_api::time::Time;
 use kontiki_raft::{MemberInfo, Replica, ReplicaStatus, Role, Unreachable, WitnessReadiness};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::finding::{FAST_FAILOVER, Finding, UNREACHABLE, WITNESS_NOT_READY};
 pub use super::workloads::has_fast_failover;
@@ -21,6 +21,9 @@ pub const LET_SLEEP: &str = "letWitnessSleep";
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// A witness that takes longer to prove its readiness counts as not ready. Commands wait 10 s for the whole status.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(7);
+/// The time for the contact and all further questions to a witness, whose own timeouts grow with the link's queue. The
+/// replicas' reports come afterward, and take 1.5 s if they wait for that link too.
+pub(super) const TOTAL_TIMEOUT: Duration = Duration::from_millis(7500);
 
 /// The cluster's witness, if it has `--witness-sleep`. It may be awake at the moment.
 pub(super) fn member(replica: &Replica) -> Option<MemberInfo> {
@@ -97,6 +100,21 @@ pub(super) async fn evidence_in_time(
         let problem = Some(format!("the test of the links takes more than {CONTACT_TIMEOUT:?}"));
         vec![(own_name.to_owned(), WitnessReadiness { age: Duration::ZERO, problem })]
     })
+}
+
+/// The Raft status of all members. At the deadline, a witness that is still awaited counts as unreachable.
+pub(super) async fn cluster_status_until(
+    replica: &Replica,
+    deadline: Instant,
+) -> Vec<Result<ReplicaStatus, Unreachable>> {
+    let Some(MemberInfo { member, .. }) = replica.members().into_iter().find(MemberInfo::is_witness) else {
+        return replica.cluster_status().await;
+    };
+    if let Ok(all) = timeout_at(deadline, replica.cluster_status()).await {
+        return all;
+    }
+    let too_late = Unreachable { name: member.name, address: member.address, error: "no answer in time".into() };
+    replica.replica_statuses().await.into_iter().chain([Err(too_late)]).collect()
 }
 
 /// What a contact has just found wrong with a voting witness that never sleeps.

@@ -298,7 +298,8 @@ def verdicts(shop: Shop) -> None:
         leader = shop.leader()
         check = shop.try_admin(leader, "status --check")
         assert "tolerates no further failure" in check.stderr, f"{shop.link.quality}: {check.stdout}{check.stderr}"
-        assert f"not safe to stop {leader} (quorum" in shop.try_admin(leader, f"ok-to-stop {leader}").stderr
+        refusal = shop.try_admin(leader, f"ok-to-stop {leader}").stderr
+        assert f"not safe to stop {leader} (quorum" in refusal, f"{shop.link.quality}: {refusal}"
         assert shop.status(leader)["survives"]["machineLoss"]["answer"] == "no"
 
     for quality in (OUTAGE, Quality(mtu=600)):
