@@ -10,7 +10,7 @@ use kontiki_storage::Outcome;
 use tokio::time::{Instant, sleep_until};
 
 use super::memory::Monitor;
-use super::records::{MemberRecord, Notes, Past, hex};
+use super::records::{self, MemberRecord, Notes, Past, hex};
 use super::release::Follower;
 use super::settings::InForce;
 use super::ticks;
@@ -187,7 +187,7 @@ impl RecordWriter {
             let records = config.pki_dirs().into_iter().map(|dir| {
                 if MemberRecord::is_taken(&dir, &config) { Ok(()) } else { record.write(&dir, &config.name) }
             });
-            records.chain([notes.write(&config.data_dir)]).collect::<Vec<_>>()
+            records.chain([records::replace(&Notes::file(&config.data_dir), &notes)]).collect::<Vec<_>>()
         });
         let outcomes = writing.await.unwrap_or_else(|error| vec![Err(error.into())]);
         for (file, outcome) in outcomes.into_iter().enumerate() {

@@ -67,7 +67,7 @@ impl MemberRecord {
 
     pub fn write(&self, dir: &Path, name: &str) -> anyhow::Result<()> {
         create_private_subdir(dir).with_context(|| dir.display().to_string())?;
-        write(&MemberRecord::file(dir, name), self)
+        replace(&MemberRecord::file(dir, name), self)
     }
 
     /// The value of `alone_in` for a replica.
@@ -155,8 +155,16 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
     }
 }
 
-/// Replaces a file atomically and durably, unless it has this content.
+/// Like [`replace`], but first creates the directory. Only for a member that doesn't run yet.
 pub fn write(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
+    if let Some(dir) = path.parent() {
+        create_private_dir(dir).with_context(|| dir.display().to_string())?;
+    }
+    replace(path, content)
+}
+
+/// Replaces a file atomically and durably, unless it has this content. Fails if the directory was moved away.
+pub fn replace(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string_pretty(content)? + "\n";
     if std::fs::read_to_string(path).is_ok_and(|existing| existing == text) {
         return Ok(());

@@ -119,7 +119,7 @@ impl Monitor {
         let Some(path) = self.status_file.clone() else { return };
         self.saved.lock().clone_from(&status);
         let writing = tokio::task::spawn_blocking(move || {
-            if let Err(error) = records::write(&path, &status) {
+            if let Err(error) = records::replace(&path, &status) {
                 tracing::warn!(error = format!("{error:#}"), "failed to save the witness's status");
             }
         });
