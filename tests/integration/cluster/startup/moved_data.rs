@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::backup::{MAPS, fails, put};
 use super::machine::{Machine, machines, run};
-use crate::support::{assert_has, logged};
+use crate::support::{assert_has, logged, wait_until};
 
 const DATA: &str = "disk/data";
 const RESTORE: &str = "snapshot restore saved --name n1";
@@ -92,7 +92,7 @@ fn replica_exits_without_a_flush_when_other_data_is_moved_to_its_path() {
 
         shell(dir, "mv data old; mv new data");
         if !is_stopped_at_once {
-            n1.wait_for("was replaced while this member was running");
+            wait_until("the exit", || n1.log().contains("was replaced while this member was running"));
         }
         assert_eq!(n1.stop().code(), Some(1), "{}", n1.log());
         assert_eq!(checksums("data"), restored);
