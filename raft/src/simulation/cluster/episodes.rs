@@ -206,7 +206,13 @@ impl Cluster {
         kill(self, other);
         self.install(at, &image);
         self.switch_on(at);
-        self.expect_no_stale_read(at, revision, self.boot_wait_millis(at) + 4_000)?;
+        // No step may take longer than a recovery, so a long wait takes several reads.
+        let mut left = self.boot_wait_millis(at) + 4_000;
+        while left > 0 {
+            let millis = left.min(RECOVERY_MILLIS * 2 / 3);
+            self.expect_no_stale_read(at, revision, millis)?;
+            left -= millis;
+        }
         self.heal();
         self.write(at, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
     }
