@@ -1,4 +1,4 @@
-//! What revocations and the checks of watches cost (docs/reference/performance.md). `tests/nightly benchmarks` runs these.
+//! What revocations and the checks of watches cost. `tests/nightly benchmarks` runs these.
 
 use std::time::{Duration, Instant};
 
