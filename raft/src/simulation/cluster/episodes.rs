@@ -100,6 +100,11 @@ impl Cluster {
             cluster.serve_locally(millis)?;
             cluster.heal();
             cluster.serve_locally(1_500)?;
+            // Only a keepalive shows that a mapping is gone. Before that, a failover has the limit of a troubled uplink
+            // (`wake_replaces_connections_that_the_nat_has_dropped`).
+            if matches!(trouble, Trouble::SomeMappingsDropped | Trouble::NewPublicAddress) {
+                cluster.until_keepalive()?;
+            }
             cluster.until_healthy()
         })
     }
