@@ -24,7 +24,7 @@ const UNSTABLE_AFTER: u32 = 3;
 const RELAPSE_TIME: Duration = Duration::from_secs(10);
 
 /// A link is also unstable if this many of the last [`LOSS_WINDOW`] probes were delayed by a retransmission, compared
-/// with the probe before. A packet loss of 20% in each direction gives 11 on average, and one of 2% fewer than 2. A
+/// with the two probes before. A packet loss of 20% in each direction gives about 9, and one of 2% fewer than 2. A
 /// link that has merely become slow gives one.
 const LOSSY_AFTER: u32 = 6;
 const LOSS_WINDOW: u32 = 48;
@@ -93,12 +93,21 @@ struct Failures {
     count: u32,
     /// One bit for each probe, the newest lowest. It is set if the probe has waited for a retransmission.
     delayed: u64,
-    last_probe: Option<Duration>,
+    /// How long the last two probes took.
+    last_probes: Option<[Duration; 2]>,
 }
 
 impl Failures {
+    /// On a narrow link, every other probe may queue behind the padded ones, so the slower of two is the reference.
+    ///
+    /// Test: `narrow_link_is_not_called_unstable`.
     fn probed(&mut self, took: Duration) {
-        let is_delayed = self.last_probe.replace(took).is_some_and(|last| took >= last * 3 / 2 + RETRANSMISSION_TIME);
+        let [older, newer] = self.last_probes.unwrap_or([took; 2]);
+        self.last_probes = Some([newer, took]);
+        let usual = older.max(newer);
+        #[cfg(test)]
+        let usual = if Host::has_bug(Bug::TakesQueueingForLoss) { newer } else { usual };
+        let is_delayed = took >= usual * 3 / 2 + RETRANSMISSION_TIME;
         self.delayed = (self.delayed << 1 | u64::from(is_delayed)) & ((1 << LOSS_WINDOW) - 1);
     }
 

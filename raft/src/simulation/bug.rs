@@ -119,6 +119,8 @@ pub(crate) enum Bug {
     SkipsOnSilentConnection,
     /// Every check sends a burst that delays the probes of a witness that is awake.
     AlwaysSendsLongSpeedTest,
+    /// A probe that has queued behind the members' own padded probes counts as a lost packet.
+    TakesQueueingForLoss,
     /// A new replica that replays the log keeps the witness awake for good.
     ForgetsSleepOption,
     /// A leader whose large packets are lost stays, because small segments still reach the witness.

@@ -188,9 +188,31 @@ fn repeated_checks_pass_on_a_sound_mobile_link() {
         }
         Ok(())
     };
-    let error = play(Site::NAT, 0, Some(Bug::AlwaysSendsLongSpeedTest), episode).expect_err("a planted bug");
+    let fails = |seed| play(Site::NAT, seed, Some(Bug::AlwaysSendsLongSpeedTest), episode).err();
+    let error = (0..MAX_SEEDS_PER_BUG).find_map(fails).expect("a planted bug");
     assert!(error.contains("false alarm"), "{error}");
     (0..3).for_each(|seed| check(play(Site::NAT, seed, None, episode)));
+}
+
+/// Whether probes meet the padded ones depends on the phases of the members' timers, so a box restarts at a random time.
+#[test]
+fn narrow_link_is_not_called_unstable() {
+    let site = Site { uplink: Some(Uplink { kilobits_per_second: 64, buffer: 20, ..Uplink::MOBILE }), ..Site::NAT };
+    let episode: Episode = |cluster| {
+        let follower = 1 - cluster.leader();
+        kill(cluster, follower);
+        let downtime = cluster.rng.random_range(0..2_000);
+        cluster.run_for(downtime)?;
+        cluster.switch_on(follower);
+        cluster.run_for(25_000)?;
+        let problems: Vec<_> = (0..WITNESS).flat_map(|at| cluster.problems(at)).collect();
+        if problems.is_empty() { Ok(()) } else { Err(format!("false alarm: {problems:?}")) }
+    };
+    let is_detected = |seed: &u64| {
+        play(site, *seed, Some(Bug::TakesQueueingForLoss), episode).is_err_and(|error| error.contains("unstable_link"))
+    };
+    let seed = (0..MAX_SEEDS_PER_BUG).find(is_detected).expect("a planted bug");
+    check(play(site, seed, None, episode));
 }
 
 #[test]
