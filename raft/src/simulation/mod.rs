@@ -99,12 +99,17 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Report, String> {
     report.ok_or_else(|| "there is no report".into())
 }
 
-/// Runs a seed in a separate process and returns its output. Tokio numbers tasks for each process, and shuts them down
-/// in the order of these numbers.
+/// Runs a seed in a child process, and returns its output.
 fn run_with(seed: u64, variable: Option<(&str, String)>) -> Result<String, String> {
+    run_in_child(TEST, variable.into_iter().chain([("SEED", seed.to_string())]))
+}
+
+/// Runs a test in a separate process and returns its output. Each seed needs its own: Tokio numbers tasks for each
+/// process, and shuts them down in the order of these numbers. A finished cluster also keeps its files open.
+fn run_in_child<'a>(test: &str, variables: impl IntoIterator<Item = (&'a str, String)>) -> Result<String, String> {
     let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
-    command.args([TEST, "--exact", "--nocapture"]).env("SEED", seed.to_string()).env_remove("RUST_LOG");
-    let output = command.envs(variable).output().map_err(|error| error.to_string())?;
+    command.args([test, "--exact", "--nocapture"]).env_remove("RUST_LOG").envs(variables);
+    let output = command.output().map_err(|error| error.to_string())?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
@@ -140,8 +145,8 @@ fn run_here(seed: u64) {
     }
 }
 
-/// Runs seeds on all cores until `each` returns false.
-fn run_all(seeds: Range<u64>, bug: Option<Bug>, each: impl Fn(u64, Result<Report, String>) -> bool + Sync) {
+/// Calls `each` with the seeds, on all cores, until it returns false.
+fn run_all(seeds: Range<u64>, each: impl Fn(u64) -> bool + Sync) {
     let next = AtomicU64::new(seeds.start);
     let work = || {
         loop {
@@ -149,7 +154,7 @@ fn run_all(seeds: Range<u64>, bug: Option<Bug>, each: impl Fn(u64, Result<Report
             if seed >= seeds.end {
                 return;
             }
-            if !each(seed, run(seed, bug)) {
+            if !each(seed) {
                 next.store(seeds.end, Ordering::Relaxed);
             }
         }
@@ -177,8 +182,8 @@ fn acknowledged_writes_are_applied_exactly_once() {
     let start = Instant::now();
     let total = Mutex::new(Report::default());
     let failed = Mutex::new(Vec::new());
-    run_all(seeds.clone(), None, |seed, result| {
-        match result {
+    run_all(seeds.clone(), |seed| {
+        match run(seed, None) {
             Ok(report) => total.lock().add(&report),
             Err(error) => {
                 eprintln!("seed {seed} (SEED={seed} cargo test -p kontiki-raft {TEST} repeats it): {error}");
@@ -232,7 +237,7 @@ fn first_seed(bug: Bug) -> u64 {
 fn detect(bugs: &[Bug]) {
     for &bug in bugs {
         let found = Mutex::new(None);
-        run_all(first_seed(bug)..first_seed(bug) + MAX_SEEDS_PER_BUG, Some(bug), |seed, result| match result {
+        run_all(first_seed(bug)..first_seed(bug) + MAX_SEEDS_PER_BUG, |seed| match run(seed, Some(bug)) {
             Ok(_) => true,
             Err(error) => {
                 found.lock().get_or_insert((seed, error));

@@ -1,13 +1,14 @@
 //! The cluster commits while faults stay, if some majority can write to its disks and reach each other.
 //!
 //! A run picks such a majority, gives the other members faults that never end, and requires commits within a bound.
-//! `LIVENESS_SEEDS=100..2000` runs other seeds.
+//! `LIVENESS_SEEDS=100..2000` runs other seeds, and `LIVENESS_SEED=7` repeats one.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_storage::{Transaction, Write};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, RngExt, SeedableRng};
@@ -18,8 +19,8 @@ use super::{Cluster, Plan, calm};
 use crate::model::config::Reads;
 use crate::model::operation::{ManageError, Operation, Refusal};
 use crate::replica::Replica;
-use crate::simulation::Bug;
 use crate::simulation::network::Filter;
+use crate::simulation::{Bug, run_all, run_in_child};
 
 /// How long one fault may interrupt writes, in milliseconds.
 const MAX_GAP_MILLIS: u64 = 3_000;
@@ -208,21 +209,37 @@ fn detects(bug: Bug, scenario: impl Fn(&mut Cluster) -> Result<(), String>, symp
     assert!(planted.as_ref().is_err_and(|error| error.contains(symptom)), "{bug:?}: {planted:?}");
 }
 
+fn play_seed(seed: u64) -> Result<(), String> {
+    let reads = if seed.is_multiple_of(5) { Reads::Lease } else { Reads::Quorum };
+    let plan = Plan { replicas: if seed % 3 == 1 { 5 } else { 3 }, has_witness: seed % 3 == 2, reads, ..calm() };
+    let mut cluster = Cluster::with(plan, StdRng::seed_from_u64(seed), None);
+    let result = cluster.add_witness().and_then(|()| cluster.settle(&[])).and_then(|()| cluster.run_for(1_500));
+    let result = result.and_then(|()| cluster.survive_random_faults());
+    let result = result.map_err(|error| format!("{error}\n{}", cluster.describe()));
+    cluster.nodes.iter_mut().for_each(|node| node.end());
+    result
+}
+
 #[test]
 fn sound_majority_commits_whatever_the_others_do() {
+    const TEST: &str = "simulation::cluster::liveness::sound_majority_commits_whatever_the_others_do";
+    const PASSED: &str = "the majority has committed";
+    if let Ok(seed) = std::env::var("LIVENESS_SEED") {
+        check(play_seed(seed.parse().expect("LIVENESS_SEED=7")));
+        return println!("{PASSED}");
+    }
+
     let seeds = std::env::var("LIVENESS_SEEDS").unwrap_or_else(|_| "0..40".into());
     let (start, end) = seeds.split_once("..").expect("LIVENESS_SEEDS=100..2000");
-    let run = |seed: u64| {
-        let reads = if seed.is_multiple_of(5) { Reads::Lease } else { Reads::Quorum };
-        let plan = Plan { replicas: if seed % 3 == 1 { 5 } else { 3 }, has_witness: seed % 3 == 2, reads, ..calm() };
-        let mut cluster = Cluster::with(plan, StdRng::seed_from_u64(seed), None);
-        let result = cluster.add_witness().and_then(|()| cluster.settle(&[])).and_then(|()| cluster.run_for(1_500));
-        let result = result.and_then(|()| cluster.survive_random_faults());
-        let failure = result.err().map(|error| format!("seed {seed}: {error}\n{}", cluster.describe()));
-        cluster.nodes.iter_mut().for_each(|node| node.end());
-        failure
-    };
-    let failures: Vec<_> = (start.parse().unwrap()..end.parse().unwrap()).filter_map(run).collect();
+    let failures = Mutex::new(Vec::new());
+    run_all(start.parse().unwrap()..end.parse().unwrap(), |seed| {
+        match run_in_child(TEST, [("LIVENESS_SEED", seed.to_string())]) {
+            Ok(output) => assert!(output.contains(PASSED), "the child process has run no seed: {output}"),
+            Err(error) => failures.lock().push(format!("LIVENESS_SEED={seed}: {error}")),
+        }
+        true
+    });
+    let failures = failures.into_inner();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
