@@ -14,7 +14,7 @@ use kontiki_server::tls::read_pair;
 use serde_json::json;
 
 use super::mocks::pair;
-use crate::support::logged::{Replica, run};
+use crate::support::logged::{Replica, kontiki, run};
 
 /// The same text with other line ends, encodings and blank lines.
 fn as_saved(text: &str) -> Vec<Vec<u8>> {
@@ -130,6 +130,8 @@ fn replica_starts_with_files_from_windows() {
     let mut admin = Kubeconfig::read(&replica.kubeconfig()).unwrap();
     admin.certificate_authority = None;
     let kubeconfig = admin.to_yaml("admin").replace("    server:", "    insecure-skip-tls-verify: true\n    server:");
-    fs::write(replica.kubeconfig(), kubeconfig).unwrap();
-    assert!(replica.admin(&["status"]).unwrap().contains("Leader"));
+    // The replica would repair its own file.
+    let insecure = dir.join("insecure.kubeconfig");
+    fs::write(&insecure, kubeconfig).unwrap();
+    assert!(run(kontiki().args(["status", "--kubeconfig"]).arg(insecure)).unwrap().contains("Leader"));
 }
