@@ -270,6 +270,7 @@ impl Elections {
                 if !self.collect_pre_votes(membership).await {
                     continue;
                 }
+                self.wait_for_late_votes().await;
                 // Raft's core has yet to choose the term, so the ballot names the highest possible candidate.
                 if self.detector().agrees()
                     && self.may_lead()
@@ -279,6 +280,18 @@ impl Elections {
                 }
             }
             sleep(self.measurements().floors.heartbeat).await;
+        }
+    }
+
+    /// Gives a candidate's current election a moment to succeed. A link that has stalled delivers the votes together with
+    /// the agreement to the next election (`candidate_counts_a_vote_that_arrives_together_with_an_agreement`).
+    async fn wait_for_late_votes(&self) {
+        let is_candidate = self.route.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
+        #[cfg(test)]
+        let is_candidate = is_candidate && !Host::has_bug(Bug::DiscardsLateVotes);
+        if is_candidate {
+            // A vote needs a sync, and an agreement doesn't.
+            sleep(self.measurements().floors.heartbeat + 2 * self.measurements().quorum_sync()).await;
         }
     }
 

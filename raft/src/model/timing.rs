@@ -209,8 +209,13 @@ impl Measurements {
     /// The age at which a sync of this replica is overdue. It follows the quorum, so that equally slow disks don't
     /// count as hung.
     pub(crate) fn sync_timeout(&self) -> Duration {
+        (3 * self.quorum_sync()).clamp(MIN_SYNC_TIMEOUT, MAX_SYNC_TIMEOUT)
+    }
+
+    /// The duration of a sync of the fastest quorum.
+    pub(crate) fn quorum_sync(&self) -> Duration {
         let sync_if_answering = |link: &LinkEstimate| if link.answers() { link.sync } else { Duration::ZERO };
-        (3 * self.of_quorum(self.syncs().usual, sync_if_answering)).clamp(MIN_SYNC_TIMEOUT, MAX_SYNC_TIMEOUT)
+        self.of_quorum(self.syncs().usual, sync_if_answering)
     }
 
     /// How much longer this replica takes for a sync than the fastest other one that could lead.

@@ -127,6 +127,8 @@ pub(crate) enum Bug {
     WitnessHidesWrongMtu,
     /// A candidate keeps asking for pre-votes with the log that it had at first.
     RepeatsOutdatedPreVote,
+    /// A candidate begins the next election as soon as a quorum agrees, although its votes are about to arrive.
+    DiscardsLateVotes,
 }
 
 /// Removes the client ids from a batch, so that proposals can't be deduplicated.

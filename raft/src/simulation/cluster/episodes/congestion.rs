@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use rand::RngExt;
+
 use super::tests::{play, with_real_periods};
 use super::{Episode, FAILOVER_MILLIS, PROMPT_MILLIS, SMALL_BYTES, Trouble, WITNESS};
 use crate::replica::Replica;
+use crate::simulation::Bug;
 use crate::simulation::cluster::failover::{self, check, kill};
 use crate::simulation::cluster::site::Site;
 use crate::simulation::cluster::{Cluster, Fault, Field, RECOVERY_MILLIS, calm};
@@ -119,6 +122,35 @@ fn writes_resume_if_a_box_dies_as_round_trips_begin_to_take_seconds() {
     play_all(&[Uplink::MOBILE], 2, |cluster| lose_box(cluster, cluster.leader(), LONGEST_ROUND_TRIP));
     play_all(&[Uplink::MOBILE], 2, |cluster| lose_box(cluster, 1 - cluster.leader(), 3_000));
     play_all(&[Uplink::MOBILE], 2, |cluster| lose_box(cluster, 1 - cluster.leader(), LONGEST_ROUND_TRIP));
+}
+
+/// When the round trip jumps, TCP assumes a loss and shrinks its window. So the link stalls, and then delivers messages of
+/// different ages together. None is lost, so one election must be enough.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn candidate_counts_a_vote_that_arrives_together_with_an_agreement() {
+    let episode: Episode = |cluster| {
+        let (term, leader) = (cluster.term(), cluster.leader());
+        let round_trip = cluster.rng.random_range(1_000..=LONGEST_ROUND_TRIP);
+        cluster.cut_power(leader);
+        let ends = cluster.network.now() + RESUME_MILLIS;
+        while cluster.network.now() < ends {
+            for kilobits_per_second in [100_000, 0] {
+                cluster.network.set_uplink(Some(Uplink { round_trip, kilobits_per_second, ..Uplink::MOBILE }));
+                let millis = cluster.rng.random_range(1..round_trip);
+                cluster.run_for(millis)?;
+            }
+        }
+        cluster.network.set_uplink(Some(Uplink::MOBILE));
+        cluster.write(1 - leader, SMALL_BYTES, RESUME_MILLIS)?;
+        match cluster.term() - term {
+            1 => Ok(()),
+            elections => Err(format!("{elections} elections at a round trip of {round_trip} ms")),
+        }
+    };
+    let first_failure = |bug| (0..60).find_map(|seed| play(Site::NAT, seed, bug, episode).err());
+    assert!(first_failure(Some(Bug::DiscardsLateVotes)).is_some_and(|error| error.contains("2 elections")));
+    assert_eq!(first_failure(None), None);
 }
 
 #[test]
