@@ -7,15 +7,17 @@
 //!
 //! - While its log is in doubt, a replica helps no log to win through the witness that may be older than another replica's.
 //!   Elections among the replicas don't wait, and favor the longer log.
-//! - After `Periods::boot_wait`, of which the last quarter must pass with a connection to the witness, it disregards
-//!   replicas that don't answer. It never disregards one that does, whether directly or through the witness.
+//! - After `Sleep::boot_wait`, of which the last quarter must pass with a connection to the witness, it asks once more and
+//!   then disregards replicas that don't answer. It never disregards one that does, whether directly or through the witness.
 //! - The doubt ends once the log is as new as those of all other replicas, or as that of a replica that leads. It never
 //!   returns while the process runs.
-//! - A replica that was committing with the witness when it stopped starts without doubt (`peer::sleep`).
+//! - A replica that was committing with the witness when it stopped has no wait, but still asks once. Its drive may have
+//!   lost the withdrawal of that record (`box_with_an_outdated_record_yields_to_a_longer_log`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -31,7 +33,7 @@ use crate::model::types::{LogId, NodeId};
 #[derive(Clone)]
 pub(super) struct BootCheck {
     route: Route,
-    waits_until: Arc<Mutex<Instant>>,
+    has_waited: Arc<AtomicBool>,
     answers: Arc<Mutex<BTreeMap<NodeId, Answers>>>,
 }
 
@@ -45,8 +47,7 @@ struct Answers {
 
 impl BootCheck {
     pub(super) fn new(route: Route) -> BootCheck {
-        let waits_until = Instant::now() + route.peers.local().sleep.periods.boot_wait;
-        BootCheck { route, waits_until: Arc::new(Mutex::new(waits_until)), answers: Arc::default() }
+        BootCheck { route, has_waited: Arc::default(), answers: Arc::default() }
     }
 
     /// Whether this replica and the witness may elect a candidate whose log ends with `last_entry`.
@@ -54,13 +55,13 @@ impl BootCheck {
         if !self.route.peers.local().sleep.is_log_in_doubt() {
             return true;
         }
-        let has_waited = Instant::now() >= *self.waits_until.lock();
+        let has_waited = self.has_waited.load(Ordering::Relaxed);
         let is_no_obstacle = |id| match self.answers.lock().get(&id) {
             Some(answers) if last_entry >= answers.last_entry => true,
             Some(answers) => has_waited && answers.latest_at.elapsed() > GIVE_UP_TIME,
             None => has_waited,
         };
-        self.other_replicas().map_or(has_waited, |others| others.into_iter().all(is_no_obstacle))
+        self.other_replicas().is_some_and(|others| others.into_iter().all(is_no_obstacle))
     }
 
     /// Compares logs until the doubt has ended.
@@ -92,17 +93,25 @@ impl BootCheck {
     /// The switch between the replicas may not survive the power cut, while both reach the witness.
     async fn keep_asking_witness(&self) -> Infallible {
         let peers = &self.route.peers;
-        let sleep_state = &peers.local().sleep;
+        let local = peers.local();
+        let wait = local.sleep.boot_wait();
+        let mut waits_until = Instant::now() + wait;
         loop {
-            sleep(PROBE_INTERVAL).await;
+            let witness = local.sleep.sleeper();
             // When the uplink returns, the other replica needs time to reach the witness too.
-            if !sleep_state.sleeper().is_some_and(|witness| peers.has_connection(witness)) {
-                let mut waits_until = self.waits_until.lock();
-                *waits_until = (*waits_until).max(Instant::now() + sleep_state.periods.boot_wait / 4);
+            if witness.is_some_and(|id| !peers.has_connection(id)) {
+                self.has_waited.store(false, Ordering::Relaxed);
+                waits_until = waits_until.max(Instant::now() + wait / 4);
             }
-            for id in self.other_replicas().into_iter().flatten().filter(|id| !peers.is_connected(*id)) {
-                self.note(id, peers.last_entry_through_witness(id).await);
-            }
+            let can_ask = witness.is_none_or(|id| peers.is_connected(id));
+            let Some(others) = self.other_replicas().filter(|_| can_ask) else {
+                sleep(local.measurements.floors.heartbeat).await;
+                continue;
+            };
+            let is_wait_over = Instant::now() >= waits_until;
+            join_all(others.iter().map(async |id| self.note(*id, peers.last_entry_through_witness(*id).await))).await;
+            self.has_waited.store(is_wait_over, Ordering::Relaxed);
+            sleep(PROBE_INTERVAL).await;
         }
     }
 

@@ -14,11 +14,13 @@ use crate::model::identity::is_witness;
 use crate::model::sleep::{BOOT_CHECK_LEVEL, Mode, PATIENCE_TIME, Periods, WakeCause, witness_sleeps};
 use crate::model::types::NodeId;
 use crate::runtime::watch;
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 /// The key of a replica's row with the witness that may sleep. It covers a restart while the uplink is down.
 const ROW: &[u8] = b"m/sleeper";
 /// The key of a replica's row that says whether it commits with the witness, which is therefore awake. Such a replica needn't
-/// compare logs after a start (`consensus::boot_check`). Rows and entries share one write-ahead log, so a drive that has
+/// wait for the others after a start (`consensus::boot_check`). Rows and entries share one write-ahead log, so a drive that has
 /// kept the row has kept the entries before it, and the witness was awake for those after it.
 const AWAKE_ROW: &[u8] = b"m/witness-awake";
 
@@ -65,7 +67,9 @@ impl Sleep {
     pub(super) fn read(own: NodeId, log: &Log, timing: &Timing) -> Result<Sleep, StartError> {
         let sleeper = log.row::<Option<NodeId>>(ROW, "the id of the sleeping witness")?.flatten();
         let depends_on_witness = log.row(AWAKE_ROW, "whether the witness is awake")?.unwrap_or(false);
-        let is_log_in_doubt = sleeper.is_some() && !depends_on_witness;
+        let is_log_in_doubt = sleeper.is_some();
+        #[cfg(test)]
+        let is_log_in_doubt = is_log_in_doubt && !(depends_on_witness && Host::has_bug(Bug::TrustsOutdatedRecord));
         Ok(Sleep {
             own,
             log: log.clone(),
@@ -137,10 +141,16 @@ impl Sleep {
     /// level, because an earlier release would leave the row outdated.
     pub(crate) fn set_depends_on_witness(&self, depends: bool, level: u32) {
         let mut state = self.state.lock();
-        let depends = depends && !state.is_log_in_doubt && !is_witness(self.own) && level >= BOOT_CHECK_LEVEL;
+        let may_record = state.depends_on_witness || !state.is_log_in_doubt;
+        let depends = depends && may_record && !is_witness(self.own) && level >= BOOT_CHECK_LEVEL;
         if std::mem::replace(&mut state.depends_on_witness, depends) != depends {
             self.log.put_in_background(AWAKE_ROW, &depends);
         }
+    }
+
+    /// How long this replica, which has just started, waits for others that don't answer.
+    pub(crate) fn boot_wait(&self) -> Duration {
+        if self.state.lock().depends_on_witness { Duration::ZERO } else { self.periods.boot_wait }
     }
 
     pub(crate) fn is_log_in_doubt(&self) -> bool {

@@ -129,6 +129,8 @@ pub(crate) enum Bug {
     RepeatsOutdatedPreVote,
     /// A candidate begins the next election as soon as a quorum agrees, although its votes are about to arrive.
     DiscardsLateVotes,
+    /// A booted replica that has recorded that the witness was awake compares no logs.
+    TrustsOutdatedRecord,
 }
 
 /// Removes the client ids from a batch, so that proposals can't be deduplicated.

@@ -151,7 +151,7 @@ fn explain_wait(peers: &Peers) {
     let is_on_its_own = has_had_time && !peers.missing().is_empty() && !witness_can_help && !replica_can_help;
     if witness_can_help && local.sleep.is_log_in_doubt() {
         tracing::warn!(
-            seconds = local.sleep.periods.boot_wait.saturating_sub(local.uptime.elapsed()).as_secs(),
+            seconds = local.sleep.boot_wait().saturating_sub(local.uptime.elapsed()).as_secs(),
             "waiting to compare logs with the other replica, because the witness may have slept through the last writes. \
              If that replica doesn't answer in time, this one continues with the witness. If it answers but can't lead, \
              repair it. Stopping it gives up the writes that only it has"

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::tests::play;
 use super::{Episode, FAILOVER_MILLIS, SMALL_BYTES, WITNESS};
+use crate::simulation::Bug;
 use crate::simulation::cluster::failover::{self, check, kill};
 use crate::simulation::cluster::liveness::LastingFault;
 use crate::simulation::cluster::site::{SHORT_AUDIT, Site};
@@ -140,6 +141,42 @@ fn box_waits_if_the_witness_never_heard_the_wake() {
         cluster.switch_on(lossy);
         cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS - 2_000)
     });
+}
+
+/// The follower returns while the uplink is down. The leader's drive loses the next writes, and with them the withdrawal of
+/// its record that the witness is awake.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn box_with_an_outdated_record_yields_to_a_longer_log() {
+    let episode: Episode = |cluster| {
+        let lossy = cluster.leader();
+        let intact = 1 - lossy;
+        cluster.run_for(4_000)?;
+        cluster.until_healthy()?;
+        cluster.cut_off(lossy, &[intact]);
+        cluster.write(lossy, SMALL_BYTES, FAILOVER_MILLIS)?;
+        cluster.run_for(1_500)?;
+        let image = cluster.copy_disk(lossy);
+        cluster.heal();
+        cluster.cut_off(WITNESS, &[lossy, intact]);
+        let revision = cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS)?;
+        (0..WITNESS).for_each(|at| kill(cluster, at));
+        cluster.install(lossy, &image);
+
+        cluster.heal();
+        cluster.cut_off(lossy, &[intact]);
+        cluster.nodes[lossy].wakes_at = u64::MAX;
+        cluster.run_for(2_000)?;
+        cluster.switch_on(lossy);
+        cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS)?;
+        cluster.write(intact, SMALL_BYTES, FAILOVER_MILLIS)?;
+        cluster.expect_no_stale_read(intact, revision, FAILOVER_MILLIS)?;
+        cluster.heal();
+        cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
+    };
+    let first_failure = |bug| (0..10).find_map(|seed| play(Site::SLEEP, seed, bug, episode).err());
+    assert!(first_failure(Some(Bug::TrustsOutdatedRecord)).is_some());
+    assert_eq!(first_failure(None), None);
 }
 
 /// The other box answers with a longer log but can't lead. The witness has those entries too.
