@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,7 +14,7 @@ use rcgen::PublicKeyData;
 use serde_json::{Value, json};
 
 use crate::support::https::Server;
-use crate::support::{Cluster, eventually, grpc, wait_until};
+use crate::support::{Cluster, eventually, grpc, kubectl_program, repository, wait_until};
 
 const REPLICAS: usize = 3;
 const RELOADS: &str = "apiserver_authentication_config_controller_automatic_reloads_total{";
@@ -135,6 +136,23 @@ fn run(cluster: &Cluster, server: &str, kubeconfig: &Path) -> Result<String, Str
     }
 }
 
+/// Runs the manual's commands, which also let the group `oidc:dev` read, and returns the file.
+fn create_documented_kubeconfig(cluster: &Cluster, plugin: &Path) -> PathBuf {
+    let page = std::fs::read_to_string(repository().join("docs/security/access.md")).unwrap();
+    let commands = page.split("\n\n").find(|block| block.contains("--exec-command=PLUGIN")).expect("the commands");
+    let commands = commands
+        .replace("kubectl ", "\"$KUBECTL\" ")
+        .replace("https://192.168.10.100:6443", &cluster.server)
+        .replace("/var/lib/kontiki/pki", cluster.pki().to_str().unwrap())
+        .replace("PLUGIN", plugin.to_str().unwrap());
+    let mut shell = Command::new("sh");
+    shell.current_dir(cluster.dir.path()).env("KUBECTL", kubectl_program().get_program());
+    shell.env("KUBECONFIG", &cluster.kubeconfig).env("HOME", cluster.dir.path());
+    let output = shell.arg("-ec").arg(commands).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    cluster.dir.path().join("sso.conf")
+}
+
 /// Those of each replica.
 fn metrics(cluster: &Cluster) -> Vec<String> {
     cluster.all().map(|index| cluster.client(index).get("/metrics").ok()).collect()
@@ -196,15 +214,10 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
         });
         std::fs::write(&plugin, format!("#!/bin/sh\ncat <<'EOF'\n{credential}\nEOF\n")).unwrap();
         std::fs::set_permissions(&plugin, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let admin = std::fs::read_to_string(&cluster.kubeconfig).unwrap();
-        let users = admin.find("\nusers:").unwrap();
-        let exec = json!({
-            "apiVersion": "client.authentication.k8s.io/v1", "command": plugin, "interactiveMode": "Never",
-        });
-        let name = admin[users..].lines().find_map(|line| line.trim().strip_prefix("- name: ")).unwrap();
-        let users = format!("{}\nusers:\n- name: {name}\n  user: {{exec: {exec}}}\n", &admin[..users]);
-        std::fs::write(path("exec.kubeconfig"), users).unwrap();
-        assert_eq!(run(&cluster, &cluster.server, &path("exec.kubeconfig")).unwrap(), "oidc:exec");
+        let kubeconfig = create_documented_kubeconfig(&cluster, &plugin);
+        assert_eq!(run(&cluster, &cluster.server, &kubeconfig).unwrap(), "oidc:exec");
+        let listed = cluster.kubectl_command().env("KUBECONFIG", kubeconfig).args(["get", "pods"]).output().unwrap();
+        assert!(listed.status.success(), "{listed:?}");
 
         // A replica starts with the keys of the moment, and asks the webhook once for each token.
         first.rotate("second");
