@@ -12,7 +12,7 @@
 //! |---|---|---|---|
 //! | `Prompt` | any answer in the steady state | 190 ms + slack | the probes resume |
 //! | `Replacement` | any data, while a probe is unanswered | 0.5 s + slack | another connection is tried |
-//! | `IdleReplacement` | the same for a keepalive, which may have to wake a modem | 2 s + slack | the same |
+//! | `IdleReplacement` | the same for a keepalive, which may have to wake a modem | 2 s + three of the shortest recent round trips | the same |
 //! | `BulkSilence` | a large probe, while small ones are answered | 0.75 s + slack | the link is reported to lose large messages |
 //! | `ControlSilence` | a small probe | 1.25 s + slack | the peer is reported as unreachable |
 //! | `Condition` | the peer's next report | 3 s + slack | its last report is ignored |

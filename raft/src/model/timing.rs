@@ -203,7 +203,14 @@ impl Measurements {
 
     /// A timeout of the link to a peer.
     pub(crate) fn limit(&self, id: NodeId, wait: Wait) -> Duration {
-        wait.limit(if wait == Wait::Query { self.slack_if_answering(id) } else { self.link_slack(id) })
+        wait.limit(match wait {
+            Wait::Query => self.slack_if_answering(id),
+            #[cfg(test)]
+            Wait::IdleReplacement if Host::has_bug(Bug::RemembersQueuesInSleep) => self.link_slack(id),
+            // The last samples before sleep may have waited in a queue (`dropped_mappings_heal_soon_after_congestion`).
+            Wait::IdleReplacement => MAX_TIMEOUT.min(3 * self.shortest_round_trip(id).unwrap_or_default()),
+            _ => self.link_slack(id),
+        })
     }
 
     /// The age at which a sync of this replica is overdue. It follows the quorum, so that equally slow disks don't

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use kontiki_storage::{LogPosition, level};
 use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::health::Lane;
 use super::message::{CHECK, KEEPALIVE, LAST_ENTRY, Probe, READINESS, Report, WAKE, WHO};
@@ -15,7 +15,7 @@ use super::probes::PADDING_BYTES;
 use super::sleep::Keepalive;
 use super::transport::PeerError;
 use crate::model::health::Fault;
-use crate::model::link::{GIVE_UP_TIME, MAX_TIMEOUT, Wait};
+use crate::model::link::{GIVE_UP_TIME, MAX_TIMEOUT, STEP, Wait};
 use crate::model::sleep::{BOOT_CHECK_LEVEL, Mode, WitnessReadiness};
 use crate::model::types::{LogId, NodeId, Vote, log_id, position};
 #[cfg(test)]
@@ -207,15 +207,38 @@ impl Peers {
         Some(answer?.map(log_id))
     }
 
-    /// On the witness, answers [`Peers::last_entry_through_witness`].
-    pub(crate) async fn answer_last_entry(&self, id: NodeId) -> LastEntryAnswer {
-        Some(self.last_entry_of(id).await?.as_ref().map(position))
+    /// On the witness, answers [`Peers::last_entry_through_witness`]. A replica that has just asked the same is running, but the
+    /// witness may need several more round trips to connect to it (`box_with_an_outdated_record_yields_to_a_longer_log`).
+    pub(crate) async fn answer_last_entry(&self, caller: NodeId, id: NodeId) -> LastEntryAnswer {
+        let local = self.local();
+        local.sleep.note_boot(caller);
+        let waits_until = local.sleep.connects_until(id);
+        #[cfg(test)]
+        let waits_until = waits_until.filter(|_| !Host::has_bug(Bug::OverlooksConnectingReplica));
+        loop {
+            let answer = self.last_entry_of(id).await;
+            if answer.is_some() || waits_until.is_none_or(|until| Instant::now() >= until) {
+                return Some(answer?.as_ref().map(position));
+            }
+            sleep(STEP).await;
+        }
     }
 
-    /// Asks a replica to wake the witness. Without an answer, the usual timeouts apply.
-    pub(crate) async fn ask_to_wake(&self, id: NodeId) {
-        if let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) {
-            drop(peer.control.request::<_, ()>(WAKE, &(), peer.control.limit(Wait::Request)).await);
+    /// Asks a replica to wake the witness, and returns whether it has answered. If not, the usual timeouts apply.
+    pub(crate) async fn ask_to_wake(&self, id: NodeId) -> bool {
+        let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) else { return false };
+        peer.control.request::<_, ()>(WAKE, &(), peer.control.limit(Wait::Request)).await.is_ok()
+    }
+
+    /// On a witness that a replica has just woken, asks another one for heartbeats. A leader's silence counts from its answer,
+    /// because the request may wait behind the first probes (`leader_stays_if_its_wake_is_delayed`).
+    pub(crate) async fn ask_for_first_heartbeats(&self, id: NodeId) {
+        let detector = &self.local().detector;
+        let has_answered = self.ask_to_wake(id).await;
+        #[cfg(test)]
+        let has_answered = has_answered && !Host::has_bug(Bug::CountsSilenceBeforeWake);
+        if has_answered && detector.leader() == Some(id) {
+            detector.restart();
         }
     }
 

@@ -61,6 +61,8 @@ struct State {
     sequence: u64,
     /// On the witness, each replica's last keepalive, and when it expires.
     keepalives: BTreeMap<NodeId, (Keepalive, Instant)>,
+    /// On the witness, the replicas that are comparing logs after a boot, and until when it tries to connect to them.
+    booting: BTreeMap<NodeId, Instant>,
 }
 
 impl Sleep {
@@ -159,6 +161,19 @@ impl Sleep {
 
     pub(crate) fn trust_log(&self) {
         self.state.lock().is_log_in_doubt = false;
+    }
+
+    /// On the witness, records that a replica has asked for the last entry of another.
+    pub(super) fn note_boot(&self, replica: NodeId) {
+        let now = Instant::now();
+        let booting = &mut self.state.lock().booting;
+        booting.retain(|_, until| now < *until);
+        booting.insert(replica, now + self.periods.boot_wait / 4);
+    }
+
+    /// On the witness, until when a replica that has just booted counts as running without a connection to it.
+    pub(super) fn connects_until(&self, replica: NodeId) -> Option<Instant> {
+        self.state.lock().booting.get(&replica).copied()
     }
 
     pub(crate) fn prompts(&self) -> watch::Receiver<()> {

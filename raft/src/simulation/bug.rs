@@ -131,6 +131,12 @@ pub(crate) enum Bug {
     DiscardsLateVotes,
     /// A booted replica that has recorded that the witness was awake compares no logs.
     TrustsOutdatedRecord,
+    /// A witness reports a replica as silent while it is still connecting to it.
+    OverlooksConnectingReplica,
+    /// A woken witness suspects a leader that has had no time to send a heartbeat.
+    CountsSilenceBeforeWake,
+    /// A replica's timeouts for a sleeping witness still allow for a queue that is gone.
+    RemembersQueuesInSleep,
 }
 
 /// Removes the client ids from a batch, so that proposals can't be deduplicated.

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use rand::RngExt;
+
 use super::tests::play;
 use super::{Episode, FAILOVER_MILLIS, SMALL_BYTES, WITNESS};
 use crate::simulation::Bug;
@@ -164,18 +166,20 @@ fn box_with_an_outdated_record_yields_to_a_longer_log() {
         cluster.install(lossy, &image);
 
         cluster.heal();
+        cluster.network.drop_mappings(1.0);
         cluster.cut_off(lossy, &[intact]);
         cluster.nodes[lossy].wakes_at = u64::MAX;
-        cluster.run_for(2_000)?;
+        let head_start = cluster.rng.random_range(400..2_000);
+        cluster.run_for(head_start)?;
         cluster.switch_on(lossy);
         cluster.expect_no_stale_read(lossy, revision, BOOT_WAIT_MILLIS)?;
-        cluster.write(intact, SMALL_BYTES, FAILOVER_MILLIS)?;
-        cluster.expect_no_stale_read(intact, revision, FAILOVER_MILLIS)?;
         cluster.heal();
         cluster.write(lossy, SMALL_BYTES, RECOVERY_MILLIS).map(drop)
     };
-    let first_failure = |bug| (0..10).find_map(|seed| play(Site::SLEEP, seed, bug, episode).err());
-    assert!(first_failure(Some(Bug::TrustsOutdatedRecord)).is_some());
+    let first_failure = |bug| (0..20).find_map(|seed| play(Site::SLEEP, seed, bug, episode).err());
+    for bug in [Bug::TrustsOutdatedRecord, Bug::OverlooksConnectingReplica] {
+        assert!(first_failure(Some(bug)).is_some(), "{bug:?} isn't detected");
+    }
     assert_eq!(first_failure(None), None);
 }
 

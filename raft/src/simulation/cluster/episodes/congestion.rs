@@ -10,7 +10,7 @@ use crate::replica::Replica;
 use crate::simulation::Bug;
 use crate::simulation::cluster::failover::{self, check, kill};
 use crate::simulation::cluster::site::Site;
-use crate::simulation::cluster::{Cluster, Fault, Field, RECOVERY_MILLIS, calm};
+use crate::simulation::cluster::{Cluster, Fault, Field, RECOVERY_MILLIS, STEADY_MILLIS, calm};
 use crate::simulation::network::Uplink;
 
 /// How long a write may take on a slow link, in milliseconds.
@@ -178,6 +178,68 @@ fn dropped_mappings_heal_on_a_slow_link() {
     }
     play_all(&Uplink::BLOATED, 2, |cluster| drop_mappings(cluster, Fault::Download));
     play_all(&[Uplink::MOBILE], 2, |cluster| drop_mappings(cluster, Fault::Delay(3_000)));
+}
+
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn dropped_mappings_heal_soon_after_congestion() {
+    let episode: Episode = |cluster| {
+        let leader = cluster.leader();
+        for (replica, runtime) in cluster.running_replicas() {
+            runtime.spawn(async move { replica.wake_witness(Duration::from_secs(8)) });
+        }
+        cluster.begin_trouble(Trouble::Download);
+        cluster.run_for(8_000)?;
+        cluster.heal();
+        cluster.run_for(200)?;
+        cluster.begin_trouble(Trouble::NewPublicAddress);
+        let began = cluster.network.now();
+        cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS)?;
+        cluster.until("the witness skips the write", Cluster::agrees)?;
+        let took = cluster.network.now() - began;
+        if took < 20_000 { Ok(()) } else { Err(format!("healing took {took} ms")) }
+    };
+    let site = Site { uplink: Some(Uplink { buffer: 3_000, ..Uplink::MOBILE }), ..Site::SLEEP };
+    let first_failure = |bug| (0..5).find_map(|seed| play(site, seed, bug, episode).err());
+    assert_eq!(first_failure(None), None);
+    assert!(first_failure(Some(Bug::RemembersQueuesInSleep)).is_some());
+}
+
+/// The witness's request to wake the leader waits on the uplink, as it does behind a burst of probes.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn leader_stays_if_its_wake_is_delayed() {
+    let episode: Episode = |cluster| {
+        // In the steady state, a leader takes longer to miss its follower.
+        cluster.run_for(STEADY_MILLIS)?;
+        cluster.until("the witness sleeps", Cluster::is_asleep)?;
+        let leader = cluster.leader();
+        cluster.expect_no_election(|cluster| {
+            cluster.cut_off(leader, &[1 - leader]);
+            cluster.until("the follower wakes the witness", |cluster| !cluster.is_asleep())?;
+            cluster.run_for(120)?;
+            cluster.begin(cluster.network.now() + 200, Fault::Throttle(0));
+            cluster.run_for(3_000)
+        })
+    };
+    let first_failure = |bug| (0..8).find_map(|seed| play(Site::SLEEP, seed, bug, episode).err());
+    assert!(first_failure(Some(Bug::CountsSilenceBeforeWake)).is_some_and(|error| error.contains("term and leader")));
+    assert_eq!(first_failure(None), None);
+}
+
+/// The witness must win an election, send its entries and hand over, so this has no limit of 30 s.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn box_that_lags_takes_over_across_the_longest_round_trip() {
+    play_all(&[Uplink::MOBILE], 2, |cluster| {
+        let leader = cluster.leader();
+        cluster.cut_off(leader, &[1 - leader]);
+        cluster.write(leader, SMALL_BYTES, FAILOVER_MILLIS)?;
+        cluster.begin(u64::MAX, Fault::Delay(LONGEST_ROUND_TRIP));
+        cluster.cut_power(leader);
+        cluster.run_for(5 * LONGEST_ROUND_TRIP)?;
+        cluster.write(1 - leader, SMALL_BYTES, RESUME_MILLIS).map(drop)
+    });
 }
 
 /// The last entries before the loss arrive, but their answers don't.
