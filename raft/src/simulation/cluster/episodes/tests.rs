@@ -180,7 +180,9 @@ fn repeated_checks_pass_on_a_sound_mobile_link() {
         for number in 0..20 {
             let contact = |replica: Replica| async move { replica.cluster_witness_readiness(true).await };
             let readiness = cluster.call(cluster.leader(), "the check", RECOVERY_MILLIS, contact)?;
-            cluster.run_for(700)?;
+            // A delayed probe looks lost only after two prompt ones.
+            let pause = cluster.rng.random_range(1_500..3_000);
+            cluster.run_for(pause)?;
             let problems: Vec<_> = (0..WITNESS).flat_map(|at| cluster.problems(at)).collect();
             if !problems.is_empty() || readiness.iter().any(|(_, it)| it.problem.is_some()) {
                 return Err(format!("check {number} raises a false alarm: {problems:?} {readiness:?}"));
@@ -188,8 +190,7 @@ fn repeated_checks_pass_on_a_sound_mobile_link() {
         }
         Ok(())
     };
-    let fails = |seed| play(Site::NAT, seed, Some(Bug::AlwaysSendsLongSpeedTest), episode).err();
-    let error = (0..MAX_SEEDS_PER_BUG).find_map(fails).expect("a planted bug");
+    let error = play(Site::NAT, 0, Some(Bug::AlwaysSendsLongSpeedTest), episode).expect_err("a planted bug");
     assert!(error.contains("false alarm"), "{error}");
     (0..3).for_each(|seed| check(play(Site::NAT, seed, None, episode)));
 }
