@@ -144,6 +144,8 @@ fn create_documented_kubeconfig(cluster: &Cluster, plugin: &Path) -> PathBuf {
         .replace("kubectl ", "\"$KUBECTL\" ")
         .replace("https://192.168.10.100:6443", &cluster.server)
         .replace("/var/lib/kontiki/pki", cluster.pki().to_str().unwrap())
+        // Without a controller manager, nothing aggregates these rules into `view`.
+        .replace("=view", "=system:aggregate-to-view")
         .replace("PLUGIN", plugin.to_str().unwrap());
     let mut shell = Command::new("sh");
     shell.current_dir(cluster.dir.path()).env("KUBECTL", kubectl_program().get_program());
