@@ -393,25 +393,33 @@ fn hanging_disk_blocks_writes_only() {
             assert_eq!(create(&api, &format!("quick-{round}-{n}"), "x").code, 201);
         }
         faults.delay_syncs(Duration::from_secs(3600)).unwrap();
-        let own = Client::new(api.access.clone());
-        let name = format!("hung-{round}");
-        let writer = std::thread::spawn(move || (Instant::now(), create_within(&own, &name, "2s")));
-        // The disk still hangs after the write has timed out, so the last read can't have waited for it.
+        // More writes than can be in flight, so that some time out in the log and some in the queue.
+        let writers = [0, 1, 2, 3].map(|n| {
+            let own = Client::new(api.access.clone());
+            let name = format!("hung-{round}-{n}");
+            std::thread::spawn(move || (Instant::now(), create_within(&own, &name, "2s"), name))
+        });
+        // The disk still hangs after the writes have timed out, so the last read can't have waited for it.
         let mut has_timed_out = false;
         while !has_timed_out {
-            has_timed_out = writer.is_finished();
+            has_timed_out = writers.iter().all(|writer| writer.is_finished());
             let asked = Instant::now();
             assert_eq!(api.get(&format!("{MAPS}/first")).code, 200);
             benchmark::limit("a read", asked.elapsed(), Duration::from_millis(500));
         }
         assert_eq!(watched(&api, first, 20).len(), 20);
-        let (since, answer) = writer.join().unwrap();
-        assert_eq!(answer.code, 504, "{answer}");
-        benchmark::limit("a write with a timeout of 2 s", since.elapsed(), Duration::from_secs(4));
+        let writes = writers.map(|writer| writer.join().unwrap());
+        for (since, answer, _) in &writes {
+            assert_eq!(answer.code, 504, "{answer}");
+            benchmark::limit("a write with a timeout of 2 s", since.elapsed(), Duration::from_secs(4));
+        }
         faults.delay_syncs(Duration::ZERO).unwrap();
         wait_until("writes resume", || create(&api, &format!("after-{round}"), "x").code == 201);
-        // The client got no error, so the write must be present.
-        assert_eq!(api.get(&format!("{MAPS}/hung-{round}")).code, 200);
+        // A write is missing exactly if its client was told so.
+        for (_, answer, name) in &writes {
+            let expected = if answer.to_string().contains("was not carried out") { 404 } else { 200 };
+            assert_eq!(api.get(&format!("{MAPS}/{name}")).code, expected, "{answer}");
+        }
     }
 }
 
