@@ -29,7 +29,7 @@ build() { RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/tests/harness/rustc-wrapper} with_
 # run_tests ARGUMENT…: runs nextest on that build.
 run_tests() { with_commit cargo nextest run --locked --workspace --tests "$@"; }
 
-# listed_tests slow|long: prints the nextest filterset of that list.
+# listed_tests slow|ci: prints the nextest filterset of that list.
 listed_tests() { echo "($(grep '^[^#]' "tests/harness/$1-tests.txt" | paste -sd '|'))"; }
 
 # briefly COMMAND…: runs tests with few seeds and little fuzzing. tests/nightly has jobs for more.
