@@ -56,7 +56,7 @@ pub(crate) async fn get_ready(
         tasks::spawn_finite("finishes the join", &server.stopping, joining.finish(server.clone(), config.clone()));
     }
     writer.publish().await;
-    while !follower.step().await? {
+    while !follower.step(replica.store().view()).await? {
         tokio::time::sleep(START_RETRY_INTERVAL).await;
     }
     while let Err(error) = loops::ensure_service(server, identity).await {

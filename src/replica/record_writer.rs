@@ -77,7 +77,14 @@ impl RecordWriter {
         loop {
             sleep_until(ticks::next(CHECK_INTERVAL)).await;
             kontiki_base::tasks::progress(super::loops::MAX_STALL);
-            if let Err(error) = follower.step().await {
+            let view = self.replica.store().view();
+            // Record a switch before confirming it, because the next start may have flags that need the new release.
+            if let Ok(Some(release)) = stored(&view)
+                && self.notes.release != Some(release.to_string())
+            {
+                self.write_files().await;
+            }
+            if let Err(error) = follower.step(view).await {
                 return error;
             }
 

@@ -101,12 +101,11 @@ impl Follower {
         Ok(Follower { server: server.clone(), statement, announced, bootstrapped: None, next_attempt })
     }
 
-    /// Returns whether the release has its bootstrap objects. Fails if this replica can't serve it.
-    pub(super) async fn step(&mut self) -> anyhow::Result<bool> {
+    /// Confirms the release of `view`, and returns whether it has its bootstrap objects. Fails if this replica can't serve it.
+    pub(super) async fn step(&mut self, view: View) -> anyhow::Result<bool> {
         let server = self.server.clone();
         let replica = &server.context.replica;
         let releases = server.context.types.releases();
-        let view = replica.store().view();
         let current = served(&server, &view)?;
         let switch_revision = since(&view);
         if self.announced != current.release() {

@@ -2,14 +2,16 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
+use kontiki_chaos::shim::Shim;
 use serde_json::{Value, json};
 
 use crate::support::https::Server;
-use crate::support::logged::{Replica, kontiki};
+use crate::support::logged::{Logged, Replica, kontiki};
 use crate::support::{Answer, Client, assert_has, wait_until};
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -166,9 +168,15 @@ fn start_needs_valid_manifests_and_the_gate() {
 fn rollback_to_a_release_without_the_gate_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let flag = configure(dir.path(), &[VALIDATING]);
+    let shim = Shim::build(dir.path()).unwrap();
+    let faults = shim.faults("n1").unwrap();
     let replica = Replica::new(dir.path(), "n1");
-    let process = replica.start(&[]);
+    let mut process =
+        Logged::start(replica.serve_command(&[]).envs(shim.environment(&faults)), dir.path().join("first.log"));
+    process.wait_for(&["is ready:"]);
     wait_until("the feature level", || replica.admin(&["upgrade", "1.37", "--dry-run"]).is_ok());
+    // On a slow disk, the kill loses whatever the replica records after it has confirmed the upgrade.
+    faults.delay_syncs(Duration::from_millis(400)).unwrap();
     replica.admin(&["upgrade", "1.37"]).unwrap();
     drop(process);
     let _process = replica.start(&[RELEASE, &flag]);
