@@ -29,11 +29,8 @@ build() { RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/tests/harness/rustc-wrapper} with_
 # run_tests ARGUMENT…: runs nextest on that build.
 run_tests() { with_commit cargo nextest run --locked --workspace --tests "$@"; }
 
-# run_system_tests ARGUMENT…: without arguments, that includes the operators, which are a workspace of their own.
-run_system_tests() {
-  run_tests --profile system --run-ignored only "$@" || return
-  (($#)) || (cd tests/operators && cargo nextest run --locked)
-}
+# The operators are a workspace of their own, because of their dependencies.
+run_operator_tests() (cd tests/operators && cargo nextest run --locked)
 
 # listed_tests slow|ci: prints the nextest filterset of that list.
 listed_tests() { echo "($(grep '^[^#]' "tests/harness/$1-tests.txt" | paste -sd '|'))"; }

@@ -74,7 +74,7 @@ class ReleaseCheck(Scratch):
         self.expect(". tests/harness/lib.sh; in_release() { false; }; old=$(release_binary HEAD dev)", 1)
 
     def test_skipped_long_test_does_not_pass(self):
-        job = "build() { :; }; run_system_tests() { :; }; run_tests() { echo no tool >>$KONTIKI_SKIPPED; }; job_long-tests"
+        job = "build() { :; }; run_operator_tests() { :; }; run_tests() { echo no tool >>$KONTIKI_SKIPPED; }; job_long-tests"
         self.expect(f"SEEDS_JOB='{job}' {CHECK} seeds", 3, "not run: no tool")
 
 
