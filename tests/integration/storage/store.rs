@@ -393,6 +393,8 @@ fn hanging_disk_blocks_writes_only() {
             assert_eq!(create(&api, &format!("quick-{round}-{n}"), "x").code, 201);
         }
         faults.delay_syncs(Duration::from_secs(3600)).unwrap();
+        let own = Client::new(api.access.clone());
+        let patient = std::thread::spawn(move || create_within(&own, &format!("patient-{round}"), "50s"));
         // More writes than can be in flight, so that some time out in the log and some in the queue.
         let writers = [0, 1, 2, 3].map(|n| {
             let own = Client::new(api.access.clone());
@@ -415,10 +417,11 @@ fn hanging_disk_blocks_writes_only() {
         }
         faults.delay_syncs(Duration::ZERO).unwrap();
         wait_until("writes resume", || create(&api, &format!("after-{round}"), "x").code == 201);
-        // A write is missing exactly if its client was told so.
-        for (_, answer, name) in &writes {
-            let expected = if answer.to_string().contains("was not carried out") { 404 } else { 200 };
-            assert_eq!(api.get(&format!("{MAPS}/{name}")).code, expected, "{answer}");
+        assert_eq!(patient.join().unwrap().code, 201);
+        assert_eq!(api.get(&format!("{MAPS}/patient-{round}")).code, 200);
+        // The other timeouts say that the write may have been carried out, which allows both outcomes.
+        for (_, _, name) in writes.iter().filter(|(_, answer, _)| answer.to_string().contains("was not carried out")) {
+            assert_eq!(api.get(&format!("{MAPS}/{name}")).code, 404);
         }
     }
 }
