@@ -78,6 +78,8 @@ struct Site {
     clocks: Vec<(Clock, i64)>,
     /// With a certificate, a token of a service account, and a static token.
     clients: Vec<Client>,
+    /// Clients with a short certificate, and its lifetime in seconds.
+    guests: Vec<(Client, i64)>,
     story: Vec<String>,
 }
 
@@ -130,7 +132,8 @@ impl Site {
             machines.push(Machine { root, earlier, neighbour, stranger: templates.join("stranger") });
             clocks.push((clock, 0));
         }
-        let mut site = Site { cluster: cluster.launch(), machines, clocks, clients: Vec::new(), story: Vec::new() };
+        let cluster = cluster.launch();
+        let mut site = Site { cluster, machines, clocks, clients: Vec::new(), guests: Vec::new(), story: Vec::new() };
         let admin = site.cluster.client(0);
         let accounts = "/api/v1/namespaces/default/serviceaccounts";
         admin.create(SECRETS, "old", json!({"stringData": {"key": "old"}}));
@@ -214,9 +217,10 @@ impl Site {
                 format!("the clocks of {victims:?} moved by {ahead} s")
             }
             36 => {
-                let client = self.issue("guest", rng.random_range(1..59));
+                let days = rng.random_range(1..59);
+                let client = self.issue("guest", days);
                 drop(client.at(self.cluster.replicas[first].port).try_get("/version"));
-                self.clients.push(client);
+                self.guests.push((client, i64::from(days) * DAY));
                 format!("a client with a short certificate came to {first}")
             }
             37 => {
@@ -233,6 +237,13 @@ impl Site {
             }
         };
         self.story.push(told);
+    }
+
+    /// Expects service for the guests too. The status promises nothing to one whose certificate has already expired on all clocks.
+    fn admit_guests(&mut self) {
+        let elapsed = self.clocks.iter().map(|(_, ahead)| *ahead).min().unwrap();
+        let valid = self.guests.drain(..).filter(|(_, lifetime)| *lifetime > elapsed);
+        self.clients.extend(valid.map(|(client, _)| client));
     }
 
     fn shift(&mut self, index: usize, seconds: i64) {
@@ -273,6 +284,7 @@ fn play(seed: u64, templates: &Path) -> [bool; 3] {
         });
     } else {
         (0..rng.random_range(1..=2)).for_each(|_| site.damage(rng));
+        site.admit_guests();
     }
     if rng.random() {
         site.story.push("all reloaded".into());
