@@ -179,6 +179,9 @@ fn acknowledged_writes_are_applied_exactly_once() {
         Ok(seeds) => seeds.split_once("..").map(|(start, end)| number(start)..number(end)).expect("SEEDS=1000..3000"),
         Err(_) => SEEDS,
     };
+    // With other values of these, a seed plays another plan.
+    let assignment = |name| Some(format!("{name}={} ", std::env::var(name).ok()?));
+    let variables: String = ["WITNESS", "FIELD", "SITE"].into_iter().filter_map(assignment).collect();
     let start = Instant::now();
     let total = Mutex::new(Report::default());
     let failed = Mutex::new(Vec::new());
@@ -186,7 +189,7 @@ fn acknowledged_writes_are_applied_exactly_once() {
         match run(seed, None) {
             Ok(report) => total.lock().add(&report),
             Err(error) => {
-                eprintln!("seed {seed} (SEED={seed} cargo test -p kontiki-raft {TEST} repeats it): {error}");
+                eprintln!("seed {seed} ({variables}SEED={seed} cargo test -p kontiki-raft {TEST} repeats it): {error}");
                 failed.lock().push(seed);
             }
         }
