@@ -224,21 +224,10 @@ impl Peers {
         }
     }
 
-    /// Asks a replica to wake the witness, and returns whether it has answered. If not, the usual timeouts apply.
-    pub(crate) async fn ask_to_wake(&self, id: NodeId) -> bool {
-        let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) else { return false };
-        peer.control.request::<_, ()>(WAKE, &(), peer.control.limit(Wait::Request)).await.is_ok()
-    }
-
-    /// On a witness that a replica has just woken, asks another one for heartbeats. A leader's silence counts from its answer,
-    /// because the request may wait behind the first probes (`leader_stays_if_its_wake_is_delayed`).
-    pub(crate) async fn ask_for_first_heartbeats(&self, id: NodeId) {
-        let detector = &self.local().detector;
-        let has_answered = self.ask_to_wake(id).await;
-        #[cfg(test)]
-        let has_answered = has_answered && !Host::has_bug(Bug::CountsSilenceBeforeWake);
-        if has_answered && detector.leader() == Some(id) {
-            detector.restart();
+    /// Asks a replica to wake the witness. Without an answer, the usual timeouts apply.
+    pub(crate) async fn ask_to_wake(&self, id: NodeId) {
+        if let Some(peer) = self.get(id).filter(|_| !self.predates_sleep(id)) {
+            drop(peer.control.request::<_, ()>(WAKE, &(), peer.control.limit(Wait::Request)).await);
         }
     }
 

@@ -24,6 +24,8 @@ use super::steady::CheckInterval;
 use super::transport::PeerError;
 use crate::model::link::{MAX_TIMEOUT, PROBE_INTERVAL, STEP, Wait};
 use crate::model::types::{NodeId, Vote};
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 const CONTROL_INTERVAL: CheckInterval = CheckInterval { min: PROBE_INTERVAL, max: Duration::from_secs(30) };
 /// The limit is below the time after which TCP would send a keepalive.
@@ -68,6 +70,15 @@ impl Peers {
 
     /// To save traffic, every other probe is unpadded while they are frequent.
     async fn keep_probing_bulk(&self, id: NodeId) {
+        // A failover starts the probes to and from a sleeping witness. A padded one would delay the wake, or occupy the uplink
+        // for a machine that has died (`padded_probes_do_not_delay_a_failover`).
+        let starts_small = self.local().sleep.is_enabled();
+        #[cfg(test)]
+        let starts_small = starts_small && !Host::has_bug(Bug::PadsFirstProbe);
+        if starts_small {
+            self.probe_until_answered(id, Lane::Bulk, 0).await;
+        }
+
         let mut is_padded = true;
         while self.get(id).is_some() {
             let began = Instant::now();
@@ -89,7 +100,7 @@ impl Peers {
         }
     }
 
-    async fn repeat_probe(&self, id: NodeId, lane: Lane, mut padding_bytes: usize) {
+    async fn repeat_probe(&self, id: NodeId, lane: Lane, padding_bytes: usize) {
         while let Some(peer) = self.get(id) {
             peer.link(lane).open().await;
             let is_answered = match lane {
@@ -101,8 +112,6 @@ impl Peers {
             if is_answered {
                 return self.local().health.answered(id, lane);
             }
-            // A new connection must show that large packets get through.
-            padding_bytes = PADDING_BYTES;
             sleep(STEP).await;
         }
     }

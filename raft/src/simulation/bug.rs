@@ -133,10 +133,10 @@ pub(crate) enum Bug {
     TrustsOutdatedRecord,
     /// A witness reports a replica as silent while it is still connecting to it.
     OverlooksConnectingReplica,
-    /// A woken witness suspects a leader that has had no time to send a heartbeat.
-    CountsSilenceBeforeWake,
     /// A replica's timeouts for a sleeping witness still allow for a queue that is gone.
     RemembersQueuesInSleep,
+    /// The probes that begin with a wake are padded, also those to a replica that has died.
+    PadsFirstProbe,
 }
 
 /// Removes the client ids from a batch, so that proposals can't be deduplicated.

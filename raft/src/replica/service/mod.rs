@@ -411,18 +411,11 @@ impl Service {
     /// On the witness, answers a keepalive. A replica that misses its leader gets no pre-vote until that leader has had
     /// the chance to send heartbeats.
     fn keepalive(&self, node: NodeId, keepalive: Keepalive) -> Result<Body, Rejected> {
-        let was_asleep = self.local().sleep.is_asleep();
         let answer = self.peers.answer_keepalive(node, keepalive);
         if answer.is_some() && keepalive.mode == Mode::Leaderless {
             for other in self.peers.replicas().into_iter().filter(|id| *id != node) {
                 let peers = self.peers.clone();
-                self.tasks.spawn(async move {
-                    if was_asleep {
-                        peers.ask_for_first_heartbeats(other).await;
-                    } else {
-                        peers.ask_to_wake(other).await;
-                    }
-                });
+                self.tasks.spawn(async move { peers.ask_to_wake(other).await });
             }
         }
         encoded(&answer)

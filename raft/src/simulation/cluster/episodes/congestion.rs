@@ -205,7 +205,7 @@ fn dropped_mappings_heal_soon_after_congestion() {
     assert!(first_failure(Some(Bug::RemembersQueuesInSleep)).is_some());
 }
 
-/// The witness's request to wake the leader waits on the uplink, as it does behind a burst of probes.
+/// The uplink stalls as the witness asks the leader to wake. Behind padded probes, that request would then be too late.
 #[test]
 #[ignore = "slow: tests/nightly seeds"]
 fn leader_stays_if_its_wake_is_delayed() {
@@ -223,7 +223,7 @@ fn leader_stays_if_its_wake_is_delayed() {
         })
     };
     let first_failure = |bug| (0..8).find_map(|seed| play(Site::SLEEP, seed, bug, episode).err());
-    assert!(first_failure(Some(Bug::CountsSilenceBeforeWake)).is_some_and(|error| error.contains("term and leader")));
+    assert!(first_failure(Some(Bug::PadsFirstProbe)).is_some_and(|error| error.contains("term and leader")));
     assert_eq!(first_failure(None), None);
 }
 

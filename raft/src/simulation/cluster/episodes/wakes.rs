@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::tests::{play, with_real_periods};
 use super::{Episode, FAILOVER_MILLIS, LOCAL_MILLIS, PROMPT_MILLIS, SMALL_BYTES, Trouble};
+use crate::simulation::Bug;
 use crate::simulation::cluster::failover::{check, kill, silence};
 use crate::simulation::cluster::witness::WITNESS;
 use crate::simulation::cluster::{Cluster, RECOVERY_MILLIS};
@@ -92,6 +93,25 @@ fn wake_replaces_connections_that_the_nat_has_dropped() {
         }
         cluster.until_healthy()
     });
+}
+
+/// The leader's last write is too new to be skipped, so this failover needs nearly all of its time even on an idle uplink.
+#[test]
+#[ignore = "slow: tests/nightly seeds"]
+fn padded_probes_do_not_delay_a_failover() {
+    /// How long one padded probe occupies the uplink.
+    const PROBE_MILLIS: u64 = 100;
+    let episode: Episode = |cluster| {
+        let leader = settle(cluster)?;
+        cluster.write_backlog()?;
+        cluster.cut_power(leader);
+        cluster.write(1 - leader, SMALL_BYTES, FAILOVER_MILLIS - PROBE_MILLIS)?;
+        kill(cluster, leader);
+        Ok(())
+    };
+    let first_failure = |bug| (0..20).find_map(|seed| play(with_real_periods(), seed, bug, episode).err());
+    assert!(first_failure(Some(Bug::PadsFirstProbe)).is_some_and(|error| error.contains("a write takes")));
+    assert_eq!(first_failure(None), None);
 }
 
 #[test]
