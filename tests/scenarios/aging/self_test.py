@@ -63,6 +63,13 @@ class Tests(unittest.TestCase):
             run[-1].members["r1"].peaks[level] *= 1.6
             self.assertFalse(judge(run, ignore_cpu=True), level)
 
+    def test_short_run_tells_refilled_caches_from_a_leak(self) -> None:
+        for megabytes, passes in [([24, 24, 20, 24], True), ([24, 28, 32, 36], False), ([24, 24, 24, 28], False)]:
+            run = steady_run()[:4]
+            for period, heap in zip(run, megabytes, strict=True):
+                period.members["r1"].peaks["heap"] = heap * MIB
+            self.assertEqual(judge(run, ignore_cpu=True, is_short=True), passes, megabytes)
+
     def test_rejected_requests_and_rising_cpu_time_fail(self) -> None:
         for counter in ("rejected", "cpu"):
             run = steady_run()

@@ -80,6 +80,9 @@ def check_growth(name: str, run: list[MemberFigures], is_short: bool) -> Iterato
         if not any(peaks):
             continue
         third = max(peaks[-2 * quarter:-quarter])
+        if is_short and level == "heap":
+            # A quarter may be a single sample, taken just after the caches have dropped their unused entries.
+            third = max(peaks[1:-quarter])
         fourth = max(peaks[-quarter:])
         allowed = noise.absolute + noise.share * third
         if is_short and level in CYCLIC_LEVELS:
