@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import platform
 import tempfile
 from pathlib import Path
 
@@ -52,5 +53,7 @@ def kubernetes_package(version: str) -> Path:
 
 
 def kontiki_package(binary: Path, out: Path, sources: Path = REPOSITORY) -> Path:
-    call(sources / "deploy/package", "--binary", binary, "--out", out)
+    # Up to 0.5.0, the script fails if it first finds libraries that belong to no package, such as those of a newer GCC.
+    environment = [] if sources == REPOSITORY else ["env", f"LD_LIBRARY_PATH=/lib/{platform.machine()}-linux-gnu"]
+    call(*environment, sources / "deploy/package", "--binary", binary, "--out", out)
     return next(out.glob("kontiki_*.deb"))
