@@ -202,7 +202,10 @@ fn runbook_works_on_fresh_machines() {
         runbook.machines[name]
             .run("echo 'allow-faults: [crash, pause]' >>/etc/kontiki/kontiki.yaml; systemctl restart kontiki");
     }
-    runbook.machines["n1"].run("kontiki-chaos drill kill-leader pause --kubeconfig /var/lib/kontiki/admin.kubeconfig");
+    // A drill refuses to begin until the restarted replicas have confirmed that the virtual IP can fail over.
+    let drill = "kontiki-chaos drill kill-leader pause --kubeconfig /var/lib/kontiki/admin.kubeconfig";
+    runbook.machines["n1"].run_until(&format!("{drill} --dry-run && echo dry-run-passed"), "dry-run-passed");
+    runbook.machines["n1"].run(drill);
     runbook.follow("Rehearse a failover", None);
     kubectl(&runbook, BALANCER, "get configmap kept");
     reaches(&runbook, VIRTUAL);
