@@ -1,5 +1,6 @@
 //! The leader's deletion of internal records that have outlived their subject (docs/reference/internal-records.md).
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::store_deadline;
 
 /// The shortest time between two sweeps of the holder records, unless a sweep makes progress.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval at which all other records are checked.
+/// The interval at which all other records are checked, unless some exceed their limit.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_DELETIONS: usize = 1000;
 
@@ -47,8 +48,9 @@ pub(super) struct Cleanup {
 
 impl Cleanup {
     /// Deletes the records that are due. Returns whether more work is urgent.
-    pub(super) async fn step(&mut self, server: &Arc<Server>) -> anyhow::Result<bool> {
-        if self.last_cleanup.get_or_insert_with(Instant::now).elapsed() >= CLEANUP_INTERVAL {
+    pub(super) async fn step(&mut self, server: &Arc<Server>, members: &[Member]) -> anyhow::Result<bool> {
+        let is_time = self.last_cleanup.get_or_insert_with(Instant::now).elapsed() >= CLEANUP_INTERVAL;
+        if is_time || exceeds_a_limit(&server.view(), members, server.context.quota.budget_bytes()) {
             self.last_cleanup = None;
             delete_leftovers(server).await?;
         }
@@ -73,6 +75,13 @@ impl Cleanup {
         commit(server, transaction).await?;
         Ok(is_crowded && !is_idle)
     }
+}
+
+/// Whether a burst of removed members or bootstrap tokens has left more records than may wait for the next cleanup.
+fn exceeds_a_limit(view: &View, members: &[Member], budget_bytes: u64) -> bool {
+    let reports: u64 = obsolete_key_reports(view, members).into_iter().map(bookkeeping::record_bytes).sum();
+    let receipts: u64 = view.scan(BOOTSTRAP_TOKEN_RECEIPTS).map(bookkeeping::record_bytes).sum();
+    reports > bookkeeping::obsolete_reports_limit(budget_bytes) || receipts > bookkeeping::receipts_limit(budget_bytes)
 }
 
 async fn delete_leftovers(server: &Server) -> anyhow::Result<()> {
@@ -101,27 +110,26 @@ fn of_former_members(view: &View, members: &[Member]) -> Vec<Key> {
     };
     let names = Vec::from_iter(members.iter().map(|member| member.name.as_str()));
 
-    let mut keys = obsolete_key_reports(view, members);
+    let mut keys = Vec::from_iter(obsolete_key_reports(view, members).into_iter().map(|record| record.key().clone()));
     keys.extend(without_member(PURGE_REPORTS));
     keys.extend(without_member(WITNESS_KEYS).skip(SPARE_WITNESS_KEYS));
     keys.extend(kontiki_backup::records::of_former_members(view, &names));
     keys
 }
 
-fn obsolete_key_reports(view: &View, members: &[Member]) -> Vec<Key> {
+fn obsolete_key_reports<'v>(view: &'v View, members: &[Member]) -> Vec<&'v Kept> {
     let is_member = |key: &str| members.iter().any(|member| key == format!("{REPORTS}{}", member.id));
     // Keep the report of a former member that had its own CA, so that an emergency can revoke that CA.
-    let shared = Vec::from_iter(
-        members.iter().flat_map(|it| &it.report).flat_map(|it| it.signers.values()).map(|it| first_id(it)),
-    );
+    let signers = members.iter().flat_map(|it| &it.report).flat_map(|it| it.signers.values());
+    // Lazy, because this runs at every step, and there is rarely a former member.
+    let shared = LazyCell::new(|| Vec::from_iter(signers.map(|it| first_id(it))));
     let is_unshared = |text: &String| {
         !shared.contains(&first_id(text)) && first_id(text).is_some_and(|id| !is_key_revoked(view, &id))
     };
     let is_obsolete = |record: &Kept| {
         internal::decode(&record.open()).is_ok_and(|report: Report| !report.signers.values().any(is_unshared))
     };
-    let former = view.scan(REPORTS).filter(|record| !is_member(record.key().as_str()) && is_obsolete(record));
-    former.map(|record| record.key().clone()).collect()
+    view.scan(REPORTS).filter(|record| !is_member(record.key().as_str()) && is_obsolete(record)).collect()
 }
 
 /// The oldest receipts beyond their limit. Without its receipt, a bootstrap token works, but `undo` can't restore it.
@@ -172,5 +180,7 @@ mod tests {
         ];
         assert_eq!(of_former_members(&store.view(), &members), expected.map(Key::from));
         assert_eq!(excess_receipts(&store.view(), 400 * 5500), [Key::from("_keys/bootstrap-tokens/1")]);
+        assert!(exceeds_a_limit(&store.view(), &members, 400 * 5500));
+        assert!(!exceeds_a_limit(&store.view(), &members, 400 * 7000));
     }
 }

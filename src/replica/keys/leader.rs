@@ -105,7 +105,8 @@ impl Leader {
                 replica.manage(Operation::Remove { name: name.clone() }, store_deadline(&server.context.replica)).await;
             outcome = outcome.and(removal.with_context(|| format!("failed to remove {name}")));
         }
-        let is_cleaning = self.cleanup.step(server).await.context("failed to delete obsolete internal records")?;
+        let is_cleaning =
+            self.cleanup.step(server, &members).await.context("failed to delete obsolete internal records")?;
         outcome.map(|()| current.is_emergency() || is_cleaning)
     }
 

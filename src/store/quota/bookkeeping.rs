@@ -39,3 +39,8 @@ pub fn holders_limit(budget_bytes: u64) -> u64 {
 pub fn receipts_limit(budget_bytes: u64) -> u64 {
     budget_bytes / 400
 }
+
+/// The limit for the key reports of former members that await deletion: 0.25% of the object budget.
+pub fn obsolete_reports_limit(budget_bytes: u64) -> u64 {
+    budget_bytes / 400
+}

@@ -1,4 +1,4 @@
-//! The records of clients that are gone: deleted nodes and service accounts.
+//! The records of clients that are gone: deleted nodes and service accounts, and removed members.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -64,6 +64,27 @@ fn former_nodes_are_merged_and_share_one_waiver() {
     assert_eq!(awaited(&n1), ["node/w1", "unrecorded", "user/alice"]);
     n1.admin("rotate finish --waive node/w1 --waive unrecorded --waive user/alice");
     wait_until("the records of the deleted nodes to go", || internal_bytes(&n1) < 50_000.0);
+}
+
+/// The regular cleanup comes only after ten minutes, which is longer than this test waits.
+#[test]
+fn key_reports_of_many_removed_members_are_deleted_early() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, others @ ..] = machines::<13>(dir.path());
+    let wait_for_reports =
+        |n1: &Machine| wait_until("the reports", || !n1.admin("rotate status -o json").contains("unknown"));
+    n1.start(SMALL);
+    wait_for_reports(&n1);
+
+    for mut member in others {
+        member.join(&format!("{} {SMALL}", n1.invitation()));
+        wait_for_reports(&n1);
+        n1.admin(&format!("member remove {}", member.name));
+        member.kill();
+    }
+
+    // Twelve reports take 90 kB, and their limit is 36 kB.
+    wait_until("the reports to be deleted", || internal_bytes(&n1) < 70_000.0);
 }
 
 #[test]
